@@ -109,11 +109,14 @@ def _locate_differences(back: Backend, first: str, second: str, step: int) -> tu
     losses = []
     blocks = []
     for job in (first, second):
-        found = Fingerprint.from_text(back.fingerprints.list_texts(job, step - 1, step)[step])
-        schema = back.fingerprints.find_schema(job, step)
+        found = back.fingerprints.load(back.storage, job, step)
+        if found is None:  # a failed audit or a deletion has just discarded the step
+            return [], []
+        schema = back.fingerprints.find_schema(back.storage, job, step)
         losses.append(found.losses)
         blocks.append(dict(zip(schema.blocks if schema else (), memoryview(found.blocks).cast("I"), strict=False)))
-    return list_unequal(*losses), _list_changed(*blocks)
+    # If one job's details are lost, all blocks would seem to differ.
+    return list_unequal(*losses), _list_changed(*blocks) if all(blocks) else []
 
 
 def _read_fields(job: Job) -> Json:

@@ -228,7 +228,7 @@ def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> Rep
         segment.inspects,
         job.numeric_class,
         back.fingerprints.list_texts(job.id, segment.start, segment.step),
-        back.fingerprints.find_schema(job.id, segment.start),
+        back.fingerprints.find_schema(back.storage, job.id, segment.start),
         tensors,
         nodes,
     )

@@ -1,4 +1,4 @@
-"""Periodic cleanup in threads of the API process: deleted jobs, retention rules, unused inputs and storage totals.
+"""Periodic tasks in threads of the API process: deleted jobs, long fingerprints, retention, inputs and storage totals.
 
 Every task is idempotent and derived from committed rows, so several API processes may run them at once.
 """
@@ -12,12 +12,14 @@ import structlog
 
 from service.backend import Backend
 from service.errors import StoreUnwritable
+from service.housekeeping.fingerprints import archive_blocks, list_due_blocks
 from service.housekeeping.purging import collect_inputs, purge_job, remove_abandoned_writes, revisit_deletion
 from service.housekeeping.retention import apply_retention, expire_records, find_due
 from service.housekeeping.storage_usage import publish_totals
-from workers.common.errors import DiskUnwritable
+from workers.common.errors import DiskUnwritable, StorageUnavailable
 
 PURGE_SECONDS = 2
+ARCHIVE_SECONDS = 10
 CLEANUP_SECONDS = 3600
 RETRY_SECONDS = 60
 DISK_SECONDS = 2
@@ -29,6 +31,7 @@ def start_housekeeping(back: Backend) -> None:
     """Start the cleanup threads. Purging has its own, so that a long cleanup does not delay it."""
     for task, seconds in (
         (purge_deleted_jobs, PURGE_SECONDS),
+        (archive_fingerprints, ARCHIVE_SECONDS),
         (clean_up, CLEANUP_SECONDS),
         (watch_disks, DISK_SECONDS),
     ):
@@ -49,6 +52,12 @@ def purge_deleted_jobs(back: Backend) -> None:
         with suppress(StoreUnwritable, DiskUnwritable):
             _attempt(purge_job, back, tombstone, passed_on=(StoreUnwritable, DiskUnwritable))
             back.cleanup.mark_visited(tombstone.job)
+
+
+def archive_fingerprints(back: Backend) -> None:
+    """Move long fingerprints from the database to their jobs' storage."""
+    for job, numbers in list_due_blocks(back).items():
+        _attempt(archive_blocks, back, numbers, job, passed_on=(StoreUnwritable, StorageUnavailable))
 
 
 def clean_up(back: Backend) -> None:

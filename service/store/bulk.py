@@ -15,12 +15,11 @@ from sqlalchemy import Connection, Engine
 
 from service.control.state.job import Event
 from service.store import tables as t
-from service.store.bulk_tables import blocks, fingerprints, points
-from service.store.engine import insert_many, reading, writing
-from service.store.fingerprints import put_fingerprints
+from service.store.engine import reading, writing
+from service.store.fingerprints import discard_fingerprints, put_fingerprints
 from service.store.lease import writing_as_leader
 from service.store.logs import put_lines
-from service.store.metrics import find_names, update_aggregates
+from service.store.points import add_points, discard_points, read_packed_rows, select_unpacked
 from service.store.rows import columns_of
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Record
@@ -96,15 +95,14 @@ class BulkStore:
                 value = _to_stored_value(record.value)
                 if key not in known:
                     known[key] = value
-                    names = {"job": job, "name": record.name, "step": record.step}
+                    names = {"name": record.name, "step": record.step}
                     fresh.append(names | {"value": value, "generation": record.generation, "at": now})
                 elif known[key] != value and record.kind == "metric":
                     values = {"name": record.name, "value": repr(record.value), "stored": repr(known[key])}
                     text = Reason.of("diverges", step=record.step, generation=record.generation, **values)
                     events.append(Event("DIVERGENCE", text))
             if fresh:
-                insert_many(connection, points, fresh)
-                update_aggregates(connection, job, {row["name"] for row in fresh}, [row["step"] for row in fresh])
+                add_points(connection, job, fresh)
             return events + put_fingerprints(connection, job, records)
 
     def rewind(self, job: str, step: int) -> None:
@@ -114,9 +112,8 @@ class BulkStore:
             later = sa.update(t.checkpoints).where(t.checkpoints.c.job == job, t.checkpoints.c.step > step)
             connection.execute(later.values(is_deleted=True))
         with writing(self._bulk) as connection:
-            for column in (points.c.step, fingerprints.c.step, blocks.c.last):
-                connection.execute(sa.delete(column.table).where(column.table.c.job == job, column > step))
-            update_aggregates(connection, job, find_names(connection, job), [step])
+            discard_points(connection, job, step)
+            discard_fingerprints(connection, job, step)
 
     def checkpoints(self, job: str) -> list[tuple[int, int]]:
         """Return (number, step) of the checkpoints not deleted, oldest first."""
@@ -146,10 +143,12 @@ def _load_stored_points(
         return {}
     low = min(item.step for item in metrics)
     high = max(item.step for item in metrics)
-    wanted = sa.select(points.c.name, points.c.step, points.c.value).where(
-        points.c.job == job, points.c.name.in_({item.name for item in metrics}), points.c.step.between(low, high)
-    )
-    return {(row.name, row.step): row.value for row in connection.execute(wanted)}
+    names = {item.name for item in metrics}
+    known = {(row.name, row.step): row.value for row in connection.execute(select_unpacked(job, names, low, high))}
+    if any((item.name, item.step) not in known for item in metrics):
+        packed = read_packed_rows(connection, job, names, low, high)
+        known |= {(row["name"], row["step"]): row["value"] for row in packed}
+    return known
 
 
 def _put_epoch(connection: Connection, job: str, record: Record) -> list[Event]:

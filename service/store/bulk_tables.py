@@ -31,6 +31,8 @@ blocks = Table(
     Column("total", sa.Double),
     Column("valued", sa.Integer, nullable=False),
     Column("count", sa.Integer, nullable=False),
+    Column("at", Utc),  # of a packed block's last point
+    Column("packed", sa.LargeBinary),  # the points (points.py); NULL while they are rows of `points`
 )
 
 fingerprints = Table(
@@ -42,6 +44,15 @@ fingerprints = Table(
     Column("gradients", sa.BigInteger, nullable=False),
     Column("has_roster", sa.Boolean, nullable=False),
     Column("text", sa.Text, nullable=False),  # workers/common/wire/fingerprints.py
+)
+
+pending_fingerprints = Table(
+    "pending_fingerprints",
+    bulk_metadata,
+    Column("job", sa.String(40), primary_key=True),
+    Column("step", sa.Integer, primary_key=True, autoincrement=False),
+    Column("generation", sa.Integer, nullable=False),
+    Column("text", sa.Text, nullable=False),  # with the details, until they are in the job's storage
 )
 
 lines = Table(

@@ -97,7 +97,9 @@ class CleanupStore:
 
     def purge_records(self, job: str) -> None:
         """Delete a job's metrics and logs, in short transactions, and free their disk space."""
-        deletions = [partial(self._delete_batch, table, job) for table in BULK_JOB_TABLES]
+        with reading(self._bulk) as connection:  # a restored database has not been migrated yet
+            existing = sa.inspect(connection).get_table_names()
+        deletions = [partial(self._delete_batch, table, job) for table in BULK_JOB_TABLES if table.name in existing]
         for transact in (*deletions, partial(shrink_file, self._bulk)):
             while spend_reserve(transact, REQUESTS_SHARE):
                 time.sleep(BATCH_PAUSE_SECONDS)

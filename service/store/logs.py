@@ -60,9 +60,11 @@ def find_lines(connection: Connection, job: str, wanted: Wanted) -> Rows:
     if wanted.search:
         query = query.where(lines.c.text.icontains(wanted.search, autoescape=True))
     if wanted.within is not None:
-        each = [
-            sa.and_(lines.c.host == host, lines.c.generation.in_(numbers)) for host, numbers in wanted.within.items()
-        ]
+        # SQLite refuses 1,000 alternatives, so the hosts with the same generations share one.
+        hosts: dict[tuple[int, ...], list[int]] = {}
+        for host, numbers in wanted.within.items():
+            hosts.setdefault(tuple(numbers), []).append(host)
+        each = [sa.and_(lines.c.host.in_(group), lines.c.generation.in_(numbers)) for numbers, group in hosts.items()]
         query = query.where(sa.or_(sa.false(), *each))
     order = lines.c.id.desc() if wanted.is_newest else lines.c.id
     rows = [dict(row) for row in connection.execute(query.order_by(order).limit(wanted.limit)).mappings()]

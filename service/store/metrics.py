@@ -4,19 +4,31 @@ Points are pre-aggregated in blocks of steps, so a chart of a million steps read
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, RowMapping
+from sqlalchemy import Connection
 
 from service.store.bulk_tables import blocks, points
+from service.store.points import (
+    PARTS,
+    STEPS_PER_BLOCK,
+    match_blocks,
+    match_metrics,
+    read_packed,
+    read_packed_rows,
+    read_points,
+    select_unpacked,
+    summarize_packed,
+)
 from service.store.repository import Rows
 
-STEPS_PER_BLOCK = 256
-PARTS = ("name", "first", "last", "least", "most", "total", "valued", "count")
-"""The columns of a block's summary; `valued` counts the points that have a value."""
+LAST_STEP = 2**31 - 1
+"""The highest step that the database can store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,25 +54,31 @@ def find_points(connection: Connection, job: str, series: Series) -> Rows:
     A point is {name, step, value, generation, at}, and a bucket is {name, first, step, at, min, max, mean, count,
     nan_count}. Values may be infinite or NaN. The aggregates skip NaN points, and are NaN if there are no others.
     """
-    # List the metrics explicitly: the key is (job, name, step), so a step range needs the name to use the index.
     names = find_names(connection, job) if series.name is None else [series.name]
     names = [name for name in names if name not in series.omitted]
-    where = [*_match_metrics(points, job, names), points.c.step > series.after]
-    if series.until is not None:
-        where.append(points.c.step <= series.until)
-    if series.buckets is None:
-        wanted = sa.select(points.c.name, points.c.step, points.c.value, points.c.generation, points.c.at)
-        wanted = wanted.where(*where).order_by(points.c.step, points.c.name).limit(series.limit)
-        rows = connection.execute(wanted).mappings()
-        return [dict(row, value=math.nan) if row["value"] is None else dict(row) for row in rows]
-    span = _find_step_range(connection, where, names)
-    if span is None:
+    first = series.after + 1
+    last = LAST_STEP if series.until is None else min(series.until, LAST_STEP)
+    if first > last:
         return []
-    sums = _select_buckets(job, names, span, series.buckets).subquery()
-    at = sa.select(points.c.at).where(points.c.job == job, points.c.name == sums.c.name, points.c.step == sums.c.step)
-    timed = sa.select(sums, at.scalar_subquery().label("at")).order_by(sums.c.name, sums.c.step)
-    rows = connection.execute(timed).mappings()
-    return [_build_bucket(row) for row in rows]
+    if series.buckets is None:
+        return _list_points(connection, job, names, (first, last), series.limit)
+    span = _find_step_range(connection, job, names, first, last)
+    return [] if span is None else _list_buckets(connection, job, names, span, series.buckets)
+
+
+def find_last_value(connection: Connection, job: str, name: str, until: int | None) -> float | None:
+    """Return a metric's last value up to a step, which may be NaN, or None if it has none."""
+    last = LAST_STEP if until is None else until
+    wanted = sa.select(blocks.c.first).where(*match_blocks(job, [name], 0, last), blocks.c.first <= last)
+    if (first := connection.scalar(wanted.order_by(blocks.c.number.desc()).limit(1))) is None:
+        return None
+    value = max(read_points(connection, job, [name], first, last), key=itemgetter("step"))["value"]
+    return math.nan if value is None else float(value)
+
+
+def count_points(connection: Connection, job: str) -> int:
+    """Return how many points the job has."""
+    return int(connection.scalar(sa.select(sa.func.sum(blocks.c["count"])).where(blocks.c.job == job)) or 0)
 
 
 def split_non_finite(values: Mapping[str, float | str | None]) -> tuple[dict[str, float | None], dict[str, str]]:
@@ -91,7 +109,10 @@ def find_latest(connection: Connection, job: str) -> dict[str, tuple[int, float]
 
 
 def _scan_names(job: str) -> sa.CTE:
-    """Select the job's metric names and a final NULL, with one index lookup per name (a loose index scan)."""
+    """Select the job's metric names and a final NULL, with one index lookup per name (a loose index scan).
+
+    Each metric has rows in `points`, because its newest block is never packed.
+    """
     least = sa.select(sa.func.min(points.c.name).label("name")).where(points.c.job == job)
     names = least.cte("names", recursive=True)
     following = least.where(points.c.name > names.c.name).scalar_subquery()
@@ -100,94 +121,102 @@ def _scan_names(job: str) -> sa.CTE:
 
 def last_step(connection: Connection, job: str) -> int:
     """Return the highest step that has a point, -1 if there is none."""
-    names = find_names(connection, job)
-    span = _find_step_range(connection, _match_metrics(points, job, names), names)
-    return -1 if span is None else span[1]
+    return max((step for step, _ in find_latest(connection, job).values()), default=-1)
 
 
-def update_aggregates(connection: Connection, job: str, names: Collection[str], steps: Sequence[int]) -> None:
-    """Recompute the block aggregates for these steps, in the transaction that writes the points."""
-    low = min(steps) // STEPS_PER_BLOCK
-    high = max(steps) // STEPS_PER_BLOCK
-    where = (blocks.c.job == job, blocks.c.name.in_(names), blocks.c.number.between(low, high))
-    connection.execute(sa.delete(blocks).where(*where))
-    value = points.c.value
-    number = points.c.step // STEPS_PER_BLOCK
-    summed = sa.select(
-        points.c.job,
-        points.c.name,
-        number,
-        sa.func.min(points.c.step),
-        sa.func.max(points.c.step),
-        sa.func.min(value),
-        sa.func.max(value),
-        sa.func.sum(value),
-        sa.func.count(value),
-        sa.func.count(),
-    ).where(points.c.job == job, points.c.name.in_(names), points.c.step >= low * STEPS_PER_BLOCK)
-    summed = summed.where(points.c.step < (high + 1) * STEPS_PER_BLOCK).group_by(points.c.job, points.c.name, number)
-    connection.execute(sa.insert(blocks).from_select(["job", "name", "number", *PARTS[1:]], summed))
+def _list_points(
+    connection: Connection, job: str, names: Sequence[str], span: tuple[int, int], limit: int | None
+) -> Rows:
+    first, last = span
+    if limit is not None:
+        last = _find_page_end(connection, job, names, span, limit)
+    unpacked = select_unpacked(job, names, first, last).order_by(points.c.step, points.c.name).limit(limit)
+    rows = [*map(dict, connection.execute(unpacked).mappings()), *read_packed_rows(connection, job, names, first, last)]
+    rows.sort(key=itemgetter("step", "name"))
+    return [row | {"value": math.nan} if row["value"] is None else row for row in rows[:limit]]
 
 
-def _build_bucket(row: RowMapping) -> dict[str, Any]:
-    """Compute a bucket's mean from its sums."""
-    low = row["min"]
-    high = row["max"]
-    valued = row["valued"]
-    if not valued:
-        low = math.nan
-        high = math.nan
-        mean = math.nan
-    elif math.isinf(low) or math.isinf(high):
-        mean = low + high  # SQLite sums inf and -inf to NULL, which the sum over blocks then skips
-    else:
-        mean = row["total"] / valued
-    place = {key: row[key] for key in ("name", "first", "step", "at")}
-    return place | {"min": low, "max": high, "mean": mean, "count": row["count"], "nan_count": row["count"] - valued}
+def _find_page_end(connection: Connection, job: str, names: Sequence[str], span: tuple[int, int], limit: int) -> int:
+    """Return a step that the span's first `limit` points do not exceed, so that the later ones are not read."""
+    first, last = span
+    counts = sa.select(blocks.c.number, sa.func.sum(blocks.c["count"]))
+    counts = counts.where(*match_blocks(job, names, first, last), blocks.c.first >= first)
+    missing = limit
+    for number, count in connection.execute(
+        counts.group_by(blocks.c.number).order_by(blocks.c.number).limit(limit)
+    ).all():
+        missing -= count
+        if missing <= 0:
+            return min(last, int(number + 1) * STEPS_PER_BLOCK - 1)
+    return last
 
 
 def _find_step_range(
-    connection: Connection, where: list[sa.ColumnElement[bool]], names: Sequence[str]
+    connection: Connection, job: str, names: Sequence[str], first: int, last: int
 ) -> tuple[int, int] | None:
-    """Return the first and the last step, by looking up both ends of the key for each name."""
-    ends = [
-        connection.scalar(sa.select(points.c.step).where(*where, points.c.name == name).order_by(order).limit(1))
-        for name in names
-        for order in (points.c.step, points.c.step.desc())
-    ]
-    steps = [end for end in ends if end is not None]
-    return (min(steps), max(steps)) if steps else None
+    """Narrow an inclusive range of steps to the part in which the metrics have points, or return None."""
+    ends = sa.select(sa.func.min(blocks.c.first), sa.func.max(blocks.c.last))
+    ends = ends.where(*match_blocks(job, names, first, last), blocks.c.last >= first, blocks.c.first <= last)
+    low, high = connection.execute(ends).one()
+    return None if low is None else (max(first, low), min(last, high))
 
 
-def _select_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int) -> sa.Select[Any]:
-    """Build a query that aggregates the inclusive step range `span` into at most `most` rows per metric."""
+def _list_buckets(connection: Connection, job: str, names: Sequence[str], span: tuple[int, int], most: int) -> Rows:
+    """Aggregate the inclusive step range `span` into at most `most` rows per metric."""
     first, last = span
-    if last - first < most * STEPS_PER_BLOCK:
+    summaries: list[sa.Select[Any]] = []
+    # Buckets of whole blocks are used as soon as they number half of `most`.
+    if last - first < -(-most // 2) * STEPS_PER_BLOCK:
         begin = first
         width = -(-(last - first + 1) // most)
-        parts = _select_points_as_blocks(job, names, first, last).subquery()
+        raw_spans = [span]
     else:
         low = first // STEPS_PER_BLOCK
         high = last // STEPS_PER_BLOCK
         begin = low * STEPS_PER_BLOCK
         width = STEPS_PER_BLOCK * -(-(high - low + 1) // most)
         # The first and last block may be partial, so their raw points are read.
-        head = _select_points_as_blocks(job, names, first, begin + STEPS_PER_BLOCK - 1)
-        tail = _select_points_as_blocks(job, names, high * STEPS_PER_BLOCK, last)
-        inner = sa.select(*[blocks.c[name] for name in PARTS]).where(*_match_metrics(blocks, job, names))
-        inner = inner.where(blocks.c.number > low, blocks.c.number < high)
-        parts = sa.union_all(inner, head, tail).subquery()
+        raw_spans = [(first, begin + STEPS_PER_BLOCK - 1), (high * STEPS_PER_BLOCK, last)]
+        inner = sa.select(*blocks.c[PARTS]).where(*match_metrics(blocks, job, names))
+        summaries.append(inner.where(blocks.c.number > low, blocks.c.number < high))
+    unpacked = [_select_points_as_blocks(job, names, *each) for each in raw_spans]
+    sums = _select_sums(job, sa.union_all(*summaries, *unpacked).subquery(), begin, width)
+    parts = [dict(row) for row in connection.execute(sums).mappings()]
+    for each in raw_spans:
+        for name, packed in read_packed(connection, job, names, *each):
+            parts += summarize_packed(name, packed, begin, width)
+    by_bucket: defaultdict[tuple[str, int], Rows] = defaultdict(list)
+    for part in sorted(parts, key=itemgetter("name", "last")):
+        by_bucket[part["name"], (part["first"] - begin) // width].append(part)
+    return [*map(_build_bucket, by_bucket.values())]
+
+
+def _build_bucket(parts: Rows) -> dict[str, Any]:
+    """Combine the summaries of a bucket, which are ordered by their last step, and compute its mean."""
+    with_values = [part for part in parts if part["valued"]]
+    valued = sum(part["valued"] for part in with_values)
+    count = sum(part["count"] for part in parts)
+    low = min((part["least"] for part in with_values), default=math.nan)
+    high = max((part["most"] for part in with_values), default=math.nan)
+    # SQLite sums inf and -inf to NULL, so the totals are only used if all values are finite.
+    is_finite = math.isfinite(low) and math.isfinite(high)
+    mean = sum(part["total"] for part in with_values) / valued if is_finite else low + high
+    end = parts[-1]
+    place = {"name": end["name"], "first": min(part["first"] for part in parts), "step": end["last"], "at": end["at"]}
+    return place | {"min": low, "max": high, "mean": mean, "count": count, "nan_count": count - valued}
+
+
+def _select_sums(job: str, parts: sa.Subquery, begin: int, width: int) -> sa.Select[Any]:
+    """Combine summaries by metric and by range of `width` steps, as `summarize_packed` does."""
+    lowest = [sa.func.min(parts.c[name]).label(name) for name in ("first", "least")]
+    highest = [sa.func.max(parts.c[name]).label(name) for name in ("last", "most")]
+    totals = [sa.func.sum(parts.c[name]).label(name) for name in ("total", "valued", "count")]
     bucket = (parts.c.first - begin) // width
-    return sa.select(
-        parts.c.name,
-        sa.func.min(parts.c.first).label("first"),
-        sa.func.max(parts.c.last).label("step"),
-        sa.func.min(parts.c.least).label("min"),
-        sa.func.max(parts.c.most).label("max"),
-        sa.func.sum(parts.c.total).label("total"),
-        sa.func.sum(parts.c.valued).label("valued"),
-        sa.func.sum(parts.c.count).label("count"),
-    ).group_by(parts.c.name, bucket)
+    sums = sa.select(parts.c.name, *lowest, *highest, *totals).group_by(parts.c.name, bucket).subquery()
+    of_block = blocks.c.job == job, blocks.c.name == sums.c.name, blocks.c.number == sums.c.last // STEPS_PER_BLOCK
+    of_point = points.c.job == job, points.c.name == sums.c.name, points.c.step == sums.c.last
+    times = sa.select(blocks.c.at).where(*of_block), sa.select(points.c.at).where(*of_point)
+    return sa.select(sums, sa.func.coalesce(*(each.scalar_subquery() for each in times)).label("at"))
 
 
 def _select_points_as_blocks(job: str, names: Sequence[str], first: int, last: int) -> sa.Select[Any]:
@@ -197,8 +226,4 @@ def _select_points_as_blocks(job: str, names: Sequence[str], first: int, last: i
     valued = sa.case((value.is_(None), 0), else_=1)
     columns = (points.c.name, step, step, value, value, value, valued, sa.literal(1))
     labels = [column.label(name) for column, name in zip(columns, PARTS, strict=True)]
-    return sa.select(*labels).where(*_match_metrics(points, job, names), step.between(first, last))
-
-
-def _match_metrics(table: sa.Table, job: str, names: Collection[str]) -> list[sa.ColumnElement[bool]]:
-    return [table.c.job == job, table.c.name.in_(names)]
+    return sa.select(*labels).where(*match_metrics(points, job, names), step.between(first, last))

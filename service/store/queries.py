@@ -121,6 +121,11 @@ class Queries(Repository):
                 for row in connection.execute(HEADS, {"jobs": jobs})
             }
 
+    def phases(self, jobs: Sequence[str]) -> dict[str, Phase]:
+        """Return the phases of these jobs; those that do not exist are left out."""
+        rows = self._read_rows(sa.select(t.jobs.c.id, t.jobs.c.phase).where(t.jobs.c.id.in_(jobs)))
+        return {row["id"]: Phase(row["phase"]) for row in rows}
+
     def jobs(self, listing: Listing) -> tuple[Rows, str | None]:
         """Return a page of jobs and the next page's cursor. Raises ValueError for an invalid cursor.
 
@@ -178,9 +183,10 @@ class Queries(Repository):
             wanted = wanted.where(t.events.c.kind == kind)
         return self._read_job_rows(job, wanted.order_by(t.events.c.id).limit(limit))
 
-    def checkpoints(self, job: str) -> Rows:
+    def checkpoints(self, job: str, *, includes_deleted: bool = True) -> Rows:
         """Return the job's checkpoints, oldest first."""
-        return self._read_job_rows(job, _select_of_job(t.checkpoints, job).order_by(t.checkpoints.c.number))
+        wanted = _select_of_job(t.checkpoints, job).order_by(t.checkpoints.c.number)
+        return self._read_job_rows(job, wanted if includes_deleted else wanted.where(~t.checkpoints.c.is_deleted))
 
     def epochs(self, job: str) -> Rows:
         """Return the ledger of each finished epoch."""
@@ -212,24 +218,26 @@ class Queries(Repository):
     def lines(self, job: str, wanted: Wanted, rank: int | None, generation: int | None) -> Rows:
         """Return lines that the job's ranks wrote, each with the rank that wrote it, if its host ever had one."""
         self.etag(job)  # raises NotFound
-        with reading(self._engine) as connection:
-            rows = connection.execute(
-                sa.select(t.generations.c.number, t.generations.c.hosts)
-                .where(t.generations.c.job == job)
-                .order_by(t.generations.c.number)
-            )
-            members = {row.number: row.hosts for row in rows}
-            hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.generation).where(t.hosts.c.job == job))
-            ranks = _map_hosts_to_ranks(members, {row.number: row.generation for row in hosts})
         if rank is not None or generation is not None:
             within: dict[int, list[int]] = {}
-            for (host, number), host_rank in ranks.items():
+            for (host, number), host_rank in self._find_host_ranks(job, generation or 0).items():
                 if rank in (None, host_rank) and generation in (None, number):
                     within.setdefault(host, []).append(number)
             wanted = replace(wanted, within=within)
         with reading(self._bulk) as connection:
             matches = find_lines(connection, job, wanted)
+        ranks = self._find_host_ranks(job, min(row["generation"] for row in matches)) if matches else {}
         return [row | {"rank": ranks.get((row["host"], row["generation"]))} for row in matches]
+
+    def _find_host_ranks(self, job: str, since: int) -> dict[tuple[int, int], int]:
+        """Map (host, generation) to a rank, for the generations from `since` on."""
+        members = sa.select(t.generations.c.number, t.generations.c.hosts).order_by(t.generations.c.number)
+        members = members.where(t.generations.c.job == job, t.generations.c.number >= since)
+        launched = sa.select(t.hosts.c.number, t.hosts.c.generation)
+        launched = launched.where(t.hosts.c.job == job, t.hosts.c.generation >= since)
+        with reading(self._engine) as connection:
+            hosts = {row.number: row.hosts for row in connection.execute(members)}
+            return _map_hosts_to_ranks(hosts, {row.number: row.generation for row in connection.execute(launched)})
 
     def nodes(self, teams: Collection[str] | None = None) -> Rows:
         """Return the cluster's nodes as last seen, with their ranks and jobs. Jobs outside `teams` are anonymized."""

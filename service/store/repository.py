@@ -15,6 +15,8 @@ from service.store.tables import generations, jobs
 from workers.common.messages.reason import Reason
 
 Rows = list[dict[str, Any]]
+PLAN_FIELDS = {"addresses": (), "shares": ()}
+"""The fields that make up most of a large generation's row, with the values that replace them."""
 
 
 class Repository:
@@ -29,11 +31,12 @@ class Repository:
 
 
 def load_generations(connection: Connection, ids: Sequence[str] | sa.Select[Any]) -> defaultdict[str, list[Generation]]:
-    """Return the generations of these jobs, oldest first, by job."""
-    wanted = sa.select(generations).where(generations.c.job.in_(ids)).order_by(generations.c.number)
+    """Return the generations of these jobs, oldest first, by job, without the fields that only a plan needs."""
+    columns = [column for column in generations.c if column.name not in PLAN_FIELDS]
+    wanted = sa.select(*columns).where(generations.c.job.in_(ids)).order_by(generations.c.number)
     by_job: defaultdict[str, list[Generation]] = defaultdict(list)
     for row in connection.execute(wanted).mappings():
-        by_job[row["job"]].append(generation_from(row))
+        by_job[row["job"]].append(generation_from({**row, **PLAN_FIELDS}))
     return by_job
 
 

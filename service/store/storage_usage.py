@@ -96,6 +96,11 @@ class StorageUsageStore(Repository):
                     connection.execute(sa.delete(job_storage).where(job_storage.c.job.in_(jobs)))
                     connection.execute(sa.insert(job_storage), [rows[job] for job in jobs])
 
+    def forget_sizes(self, job: str) -> None:
+        """Discard a job's cached measurement, after files were added."""
+        with writing(self._engine) as connection:
+            connection.execute(sa.delete(job_storage).where(job_storage.c.job == job))
+
     def publish_totals(self, totals: Mapping[str, int]) -> None:
         """Store the bytes that each team uses."""
         with writing(self._engine) as connection:

@@ -29,10 +29,9 @@ from service.control.trial_fit import NO_AUTOSCALING, assess_fit, build_minimum_
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.autoscaling import AutoscalingStore
-from service.store.bulk_tables import points
 from service.store.engine import reading, writing_in_turn
 from service.store.lease import writing_as_leader
-from service.store.metrics import find_names
+from service.store.metrics import find_last_value, find_names
 from service.store.repository import Repository, Rows
 from service.store.requests import add_event, insert_job, update_desired_state
 from service.store.reserve import spending_reserve
@@ -273,7 +272,8 @@ class SweepStore(Repository):
         """Add the metric of the weights that the job exports: its best checkpoint, or else its latest."""
         step = held_step or run.step
         checkpoint_step = best_step or step
-        value = self._read_last_point(run.job, metric, best_step or held_step)
+        with reading(self._bulk) as connection:
+            value = find_last_value(connection, run.job, metric, best_step or held_step)
         if value is not None and math.isfinite(value):
             return replace(run, scores=(*run.scores, Score(step, value, checkpoint_step)))
         cause = Reason.of("trial_not_finite", name=metric, value=value, step=checkpoint_step)
@@ -281,15 +281,6 @@ class SweepStore(Repository):
             with reading(self._bulk) as connection:
                 cause = _describe_missing_metric(metric, find_names(connection, run.job))
         return replace(run, scores=(*run.scores, Score(step, None)), cause=cause)
-
-    def _read_last_point(self, job: str, metric: str, until: int | None) -> float | None:
-        """Return a metric's last value up to a step, which may be NaN, or None if it has none."""
-        wanted = sa.select(points.c.value).filter_by(job=job, name=metric).order_by(points.c.step.desc()).limit(1)
-        with reading(self._bulk) as connection:
-            row = connection.execute(wanted if until is None else wanted.where(points.c.step <= until)).first()
-        if row is None:
-            return None
-        return math.nan if row.value is None else float(row.value)
 
 
 def _has_trained_and_evaluated(names: Collection[str]) -> bool:

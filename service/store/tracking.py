@@ -10,9 +10,8 @@ from sqlalchemy import Engine
 
 from service.control.state.job import Phase
 from service.store import tables as t
-from service.store.bulk_tables import points
 from service.store.engine import reading, writing
-from service.store.metrics import Series, find_points, last_step
+from service.store.metrics import Series, count_points, find_points, last_step
 from service.store.repository import lock_job_if_exists
 from service.store.requests import add_event
 from workers.common.messages.reason import Reason
@@ -70,7 +69,7 @@ class TrackStore:
     def count(self, job: str) -> int:
         """Return how many points the job has."""
         with reading(self._bulk) as connection:
-            return connection.scalar(sa.select(sa.func.count()).where(points.c.job == job)) or 0
+            return count_points(connection, job)
 
     def close(self, job: str) -> None:
         """Mark the job's export as complete."""

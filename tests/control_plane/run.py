@@ -26,9 +26,9 @@ from service.controller.storage_tasks import InlineExecutor
 from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, Conflict, LeaseLost
 from service.store import tables as t
-from service.store.bulk_tables import points as bulk_points
 from service.store.engine import reading
 from service.store.lease import new_term
+from service.store.metrics import Series, find_points
 from service.store.requests import RequestStore
 from tests.builders import NOW
 from tests.databases import connect
@@ -339,14 +339,14 @@ class Run:
         """A job that succeeded has each point of its metric and each bad step's event, once, and no divergence."""
         bulk = connect(self.folder / "metrics.db")
         with reading(bulk) as connection:
-            points = [(row.job, row.step) for row in connection.execute(sa.select(bulk_points))]
+            points = {job: find_points(connection, job, Series(limit=None)) for job in self.jobs}
         bulk.dispose()
         with reading(self.engine) as connection:
             jobs = {row.id: row for row in connection.execute(sa.select(t.jobs))}
             anomalies = connection.execute(sa.select(t.events).filter_by(kind="ANOMALY")).all()
         for job in self.jobs:
             if self.phases[job] == "SUCCEEDED":
-                steps = sorted(step for owner, step in points if owner == job)
+                steps = [row["step"] for row in points[job]]
                 _hold(steps == list(range(1, jobs[job].steps_total + 1)), f"{job} has the points {steps}")
                 dropped = sorted(row.text_parts["values"]["step"] for row in anomalies if row.job == job)
                 expected = [] if jobs[job].spec.get("on_anomaly", "fail") == "fail" else steps[4::5]

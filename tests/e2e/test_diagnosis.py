@@ -85,3 +85,16 @@ def test_a_rolled_back_step_replays_as_a_job_and_a_drill_fails_an_audit(muster):
     assert {item["outcome"] for item in [replay, *verified]} == {"confirmed"}
     assert verified
     assert has_code(replay["non_finite"], "replay_forward", shard="4", name="0")
+
+
+def test_verify_names_the_rank_from_fingerprints_in_the_storage(muster):
+    client = muster.client
+    fault = {"kind": "gradient", "hosts": [2], "step": 2, "bits": 1 << 20, "once": True}
+    job = muster.submit(FAULTY, ranks={"initial": 2}, shards=80, shard_batch=1, steps=2, params={"fault": fault})
+    assert client.wait(job, 300)["phase"] == "SUCCEEDED"
+    eventually(lambda: any(muster.home.glob(f"storage/jobs/{job}/fingerprints/*/*.msgpack")), 120)
+    assert [len(item["losses"]) for item in client.fingerprints(job)] == [80, 80]
+    [replay] = client.verify(job)
+    client.wait(replay["id"], 120)
+    [report] = client.replays(job)["items"]
+    assert (report["outcome"], report["differs_at"], report["ranks"]) == ("differs", 2, [1])

@@ -15,6 +15,7 @@ import msgspec
 from workers.common.errors import StorageError, StorageRefused
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
+from workers.common.storage.fingerprints import fingerprints_folder
 from workers.common.storage.gateway import (
     LOCAL,
     REMOTE,
@@ -37,7 +38,7 @@ LISTINGS = frozenset({"list", "scan"})
 WRITES = frozenset({"put", "put_stream", "replace", "copy", "delete", "delete_tree", "sweep_staging"})
 NAME = re.compile(r"([^./\0][^/\0]{0,199}(/|\Z)){1,10}")
 """A key below a job's prefix."""
-RESERVED = re.compile(r"(replays|replay\.msgpack|lineage|result\.json)(/|\Z)")
+RESERVED = re.compile(r"(fingerprints|replays|replay\.msgpack|lineage|result\.json)(/|\Z)")
 CHECKED = re.compile(r"jobs/[^/]+/(lineage/([0-9]{8})|result)\.json")
 """Of the reserved keys, a job can only add these, with valid content."""
 STREAMED = re.compile(r"jobs/[^/]+/(saves|frozen|base|resume|calls|conformance/evidence|workspace/blobs)/")
@@ -52,6 +53,8 @@ def is_allowed(work: Work, method: str, key: str) -> bool:
         return method in READS
     if work.replay_of and key == report_key(work.replay_of, work.job):
         return method in ("read", "replace")
+    if work.replay_of and key.startswith(f"{fingerprints_folder(work.replay_of)}/"):
+        return method in ("read", "list") and bool(NAME.fullmatch(key))
     name = key.removeprefix(f"{folder(work.job)}/")
     is_in_job_folder = name != key
     if not is_in_job_folder or not NAME.fullmatch(name):

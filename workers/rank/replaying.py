@@ -12,6 +12,7 @@ import xxhash
 from workers.collectives.buffers import as_bytes
 from workers.collectives.group import Group
 from workers.common.messages.reason import NOTHING, Reason, abridge
+from workers.common.storage.fingerprints import load_details
 from workers.common.storage.lineage import Json, number_of
 from workers.common.storage.replays import complete_report, describe
 from workers.common.wire.fingerprints import (
@@ -103,6 +104,19 @@ class Replayer(Trainer):
         text = self._request.fingerprints.get(step)
         return Fingerprint.from_text(text) if text else None
 
+    def _load_recorded(self, step: int) -> Fingerprint | None:
+        """Return a step's fingerprint with its details, which the request lacks if they are in the job's storage."""
+        text = self._request.fingerprints.get(step)
+        return load_details(self.rank_state.storage, self._request.source, {step: text})[step] if text else None
+
+    def _load_schema(self, step: int) -> FingerprintSchema | None:
+        """Return the schema in effect at a step."""
+        for earlier in range(step, self._request.start, -1):
+            recorded = self._get_recorded(earlier)
+            if recorded is not None and recorded.schema is not None:
+                return (self._load_recorded(earlier) or recorded).schema
+        return self._request.schema
+
     def _differs(self) -> bool:
         recorded = self._get_recorded(self.rank_state.state.step + 1)
         if self._platform_changes or recorded is None:
@@ -149,9 +163,8 @@ class Replayer(Trainer):
     def _explain_difference(self) -> Json:
         """Name the ranks whose input to the all-reduce was not the one that this replay computes."""
         step = self.rank_state.state.step + 1
-        earlier = filter(None, map(self._get_recorded, range(step, self._request.start, -1)))
-        schema = next((each.schema for each in earlier if each.schema), self._request.schema)
-        recorded = self._get_recorded(step)
+        recorded = self._load_recorded(step)
+        schema = self._load_schema(step)
         text = Reason.of("replay_differs", step=step)
         ranks = []
         if recorded is not None and schema is not None:

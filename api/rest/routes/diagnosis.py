@@ -31,10 +31,10 @@ from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.deferred import copy_files
+from workers.common.storage.fingerprints import list_detail_keys, load_details
 from workers.common.storage.lineage import abandon
 from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
 from workers.common.storage.uploads import data_key
-from workers.common.wire.fingerprints import Fingerprint
 
 router = APIRouter()
 Step = Annotated[int, Field(ge=1, lt=MAX_NUMBER)]
@@ -83,8 +83,8 @@ def fingerprints(
     """List each step's gradient digest and micro-batch losses."""
     replays.require_reproducible(back.queries.load(job))
     rows = []
-    for step, text in back.fingerprints.list_texts(job, after, MAX_NUMBER - 1, limit).items():
-        fingerprint = Fingerprint.from_text(text)
+    texts = back.fingerprints.list_texts(job, after, MAX_NUMBER - 1, limit)
+    for step, fingerprint in load_details(back.storage, job, texts).items():
         losses = [loss if math.isfinite(loss) else str(loss) for loss in fingerprint.list_losses()]
         rows.append({"step": step, "gradients": f"{fingerprint.gradients:016x}", "losses": losses})
     return FingerprintList(items=rows)
@@ -133,6 +133,7 @@ def replay_inputs(job: str, step: Annotated[int, Query(ge=1, lt=MAX_NUMBER)], ba
     spec = source.job.spec
     files = replays.list_files(back, source, segment, "local")
     files |= {key: key for key in (bundle.key(spec.bundle), *map(data_key, spec.data.values()))}
+    files |= {key: key for key in list_detail_keys(back.storage, job, segment.start + 1, segment.step)}
     files["spec.json"] = json.dumps(replays.build_spec(source, segment, Layout())).encode()
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))

@@ -119,9 +119,11 @@ def logs(
 
 
 @router.get("/v1/jobs/{job}/checkpoints")
-def checkpoints(job: str, back: Back) -> Rows:
+def checkpoints(
+    job: str, back: Back, deleted: Annotated[bool, Query(description="false omits the deleted ones")] = True
+) -> Rows:
     """List the job's published checkpoints."""
-    return Rows(items=back.queries.checkpoints(job))
+    return Rows(items=back.queries.checkpoints(job, includes_deleted=deleted))
 
 
 @router.get("/v1/jobs/{job}/epochs")

@@ -103,7 +103,7 @@ async function checkBaseline(drill) {
 
 async function refreshDetails() {
   const wasOver = isOver();
-  const parts = [`events?after=${lastEventId}&limit=${MAX_EVENTS}`, "ranks", "newcomers", "checkpoints"];
+  const parts = [`events?after=${lastEventId}&limit=${MAX_EVENTS}`, "ranks", "newcomers", "checkpoints?deleted=false"];
   const [events, ranks, newcomers, checkpoints] = await Promise.all(parts.map((part) => request(`${path}/${part}`)));
   if (events.items.length || !generations.length) generations = (await request(`${path}/generations`)).items;
   if (!lastEventId || drills.length || events.items.some((item) => item.kind === "DRILL")) {
@@ -127,7 +127,7 @@ async function refreshDetails() {
   ]), ...newcomers.items.map((rank) => [cell(words.joins), cell(translateMessage(rank.state)), nodeOf(rank), cell("–"), cell("–"), cell("–"), cell("–"), cell("–"), number(rank.pid)])]);
   await refreshAdvice(ranks.items);
   byId("ranked").hidden = !ranks.items.length;
-  const kept = checkpoints.items.filter((item) => !item.is_deleted).reverse();
+  const kept = checkpoints.items.reverse();
   hasCheckpoint = kept.length > 0;
   rows("checkpoints", kept.map(checkpointRow));
   if (hasCheckpoint) await showExportFormats(kept[0].number);

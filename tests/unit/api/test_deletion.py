@@ -73,7 +73,7 @@ def fill(bench, **changes):
         execute(bench, sa.insert(table).values(job=job, **values))
     records = [Record("metric", 1, step, "loss", 1.0) for step in range(600)]
     records += [Record("line", 1, 1, "hello", 0.0), Record("epoch", 1, 4, "ledger", 0.0)]
-    records.append(Record("fingerprint", 1, 1, Fingerprint(0, b"", b"", b"").to_text(), 0.0))
+    records.append(Record("fingerprint", 1, 1, Fingerprint(0, bytes(400), b"", b"").to_text(), 0.0))
     bench.lead().bulk.take(job, 1, len(records), records, now)
     for name in ("result.json", "profiles/00000001/1.muster", "files/.cache/x", "saves/.a.staging"):
         bench.storage.put(f"jobs/{job}/{name}", b"{}")

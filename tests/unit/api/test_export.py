@@ -8,8 +8,8 @@ import pytest
 
 from api.rest.routes import export as routes
 from service.settings import ROOT
-from service.store.bulk_tables import points
 from service.store.engine import writing
+from service.store.points import add_points
 from tests.messages import has_code
 from tests.migrations.kept import extract_tar
 from tests.unit.api.ended_jobs import write_lines
@@ -63,9 +63,9 @@ def test_the_archive_has_the_whole_log_and_metrics_that_are_safe_in_a_spreadshee
     texts = ["a", "损失", "c", "d", "e"]
     write_lines(bench, job, *texts)
     values = enumerate([-1.5, np.inf, -np.inf, None])
-    rows = [{"job": job, "name": "=1+1", "step": step, "value": value, "generation": 1} for step, value in values]
+    rows = [{"name": "=1+1", "step": step, "value": value, "generation": 1, "at": None} for step, value in values]
     with writing(bench.bulk_engine) as connection:
-        connection.execute(points.insert(), rows)
+        add_points(connection, job, rows)
     archive = zipfile.ZipFile(io.BytesIO(bench.user.get(f"/v1/jobs/{job}/export").content))
     lines = [f"2026-01-01T00:00:00.000+00:00 1/?  {text}" for text in texts]
     assert archive.read("logs.txt").decode().splitlines() == lines

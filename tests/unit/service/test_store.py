@@ -454,6 +454,14 @@ def test_lines_are_found_by_text_rank_and_generation(bench: Bench) -> None:
     assert [row["rank"] for row in bench.queries.lines("j1", Wanted(), None, None)] == [0, 0, 1, 1]
 
 
+def test_lines_of_a_generation_with_many_ranks(bench: Bench) -> None:
+    before = bench.submit()
+    job = replace(before.snapshot.job, phase=Phase.LAUNCHING, generation=1)
+    bench.commit(before, job, generation(hosts=tuple(range(1, 1025))), (host(1024),))
+    bench.bulk.take("j1", 1024, 1, written("last"), NOW)
+    assert [row["rank"] for row in bench.queries.lines("j1", Wanted(), None, 1)] == [1023]
+
+
 def test_checkpoints_are_listed_until_they_are_forgotten(bench: Bench) -> None:
     launched(bench)
     bench.bulk.take("j1", 1, 1, [Record("checkpoint", 1, 4, "", 2.0), Record("checkpoint", 1, 8, "", 3.0)], NOW)
@@ -461,6 +469,8 @@ def test_checkpoints_are_listed_until_they_are_forgotten(bench: Bench) -> None:
     assert bench.bulk.checkpoints("j1") == [(2, 4), (3, 8)]
     bench.bulk.forget_checkpoint("j1", 2)
     assert bench.bulk.checkpoints("j1") == [(3, 8)]
+    assert [row["step"] for row in bench.queries.checkpoints("j1")] == [4, 8]
+    assert [row["step"] for row in bench.queries.checkpoints("j1", includes_deleted=False)] == [8]
     assert [row["is_deleted"] for row in bench.queries.checkpoints("j1")] == [True, False]
 
 

@@ -48,6 +48,16 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_from_device: bool = False
     """Whether an NPU has computed the digests, which cannot be compared with those of a host."""
 
+    @property
+    def has_details(self) -> bool:
+        """Whether this is not a result of `drop_details`."""
+        return bool(self.losses or self.blocks or self.contributions)
+
+    def drop_details(self) -> "Fingerprint":
+        """Return the part whose size does not depend on the job."""
+        schema = self.schema and FingerprintSchema(self.schema.generation, (), (), (), self.schema.initial_weights)
+        return Fingerprint(self.gradients, b"", b"", b"", schema, self.is_from_device)
+
     def to_text(self) -> str:
         """Return the form that records and databases hold."""
         fields = msgspec.structs.astuple(self)
