@@ -4,6 +4,8 @@ Sums use float64 and the fixed tree order, so metrics do not depend on the numbe
 """
 
 import math
+from itertools import chain
+from operator import attrgetter
 
 from workers.common.errors import LossNotFinite
 from workers.common.messages.reason import Reason
@@ -49,7 +51,7 @@ def sum_tokens(records: tuple[MicroBatchRecord, ...]) -> float | None:
 
 def collect_records(headers: tuple[Header, ...]) -> tuple[MicroBatchRecord, ...]:
     """Return all micro-batch records, sorted by index."""
-    return tuple(sorted((record for header in headers for record in header.records), key=lambda item: item.micro_batch))
+    return tuple(sorted([record for header in headers for record in header.records], key=attrgetter("micro_batch")))
 
 
 def compute_mean_loss(records: tuple[MicroBatchRecord, ...]) -> float:
@@ -65,10 +67,11 @@ def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -
         metrics["loss"] = compute_mean_loss(records)
     if (tokens := sum_tokens(records)) is not None:
         metrics["tokens"] = tokens
-    for name in sorted({name for record in records for name in record.metrics}):
-        pairs = [record.metrics[name] for record in records if name in record.metrics]
-        total = tree_sum([pair[0] for pair in pairs])
-        weight = tree_sum([pair[1] for pair in pairs])
+    by_record = [record.metrics for record in records]
+    for name in sorted(set[str]().union(*by_record)):
+        sums_and_weights = [*chain.from_iterable([each[name] for each in by_record if name in each])]
+        total = tree_sum(sums_and_weights[::2])
+        weight = tree_sum(sums_and_weights[1::2])
         metrics[prefix + name] = total / weight if weight else math.nan
     return metrics
 

@@ -6,9 +6,10 @@ the number of ranks. The other holders send a checksum, which shows whether thei
 
 import math
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, groupby
+from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -19,6 +20,7 @@ from workers.numerics.digests import NON_FINITE, NUMBERED, find_block
 Entries = NDArray[np.uint64]
 """A row for each gradient: the bits of its squared norm, and its digest."""
 Indices = NDArray[np.intp]
+Scalar = TypeVar("Scalar", bound=np.generic)
 SQUARES = 0
 DIGEST = 1
 
@@ -52,12 +54,26 @@ class UpdateStats(msgspec.Struct, frozen=True, array_like=True):
         return self.squares is not None and not math.isfinite(self.squares)
 
 
+class GradientNames:
+    """The names of one rank's gradients, in the order in which it measures them."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names = [*names]
+        self._sorted = np.array(sorted(range(len(self._names)), key=self._names.__getitem__), np.intp)
+
+    def list_values(self, by_name: Mapping[str, float], dtype: type[Scalar]) -> NDArray[Scalar]:
+        """Return a value for each gradient, sorted by name."""
+        # Looking the names up takes three times as long as confirming their order.
+        values = by_name.values() if [*by_name] == self._names else map(by_name.__getitem__, self._names)
+        return np.fromiter(values, dtype, len(self._names))[self._sorted]
+
+
 class GradientOrder:
     """The positions of all gradients when sorted by name. A partition is the sorted names that some ranks hold."""
 
     def __init__(self, partitions: Sequence[Sequence[str]]) -> None:
         held = [*chain.from_iterable(partitions)]
-        names = sorted(dict.fromkeys(held))
+        names = [name for name, _ in groupby(sorted(held))]
         positions = dict(zip(names, range(len(names)), strict=True))
         self.size = len(names)
         self.positions: Indices = np.fromiter(map(positions.__getitem__, held), np.intp, len(held))
@@ -84,8 +100,8 @@ class GradientOrder:
 class GradientTable:
     """Assigns each gradient's entry to a sender, and assembles the entries of all ranks."""
 
-    def __init__(self, order: GradientOrder, partitions: Sequence[int], rank: int, names: Sequence[str]) -> None:
-        """`partitions` has each rank's partition in `order`, and `names` is that of `rank`."""
+    def __init__(self, order: GradientOrder, partitions: Sequence[int], rank: int, names: GradientNames) -> None:
+        """`partitions` has each rank's partition in `order`, and `names` are the gradients of `rank`."""
         self.order = order
         self.rank = rank
         self._partitions = np.array(partitions, np.intp)
@@ -98,10 +114,8 @@ class GradientTable:
 
     def list_entries(self, stats: LocalStats) -> Entries:
         """Return the entries of this rank's gradients."""
-        names = self._names
-        squares = np.fromiter(map(stats.squares.__getitem__, names), np.float64, len(names))
-        digests = np.fromiter(map(stats.digests.__getitem__, names), np.uint64, len(names))
-        return np.column_stack((squares.view(np.uint64), digests))
+        squares = self._names.list_values(stats.squares, np.float64)
+        return np.column_stack((squares.view(np.uint64), self._names.list_values(stats.digests, np.uint64)))
 
     def select_share(self, entries: Entries) -> bytes:
         """Return those of this rank's entries that it sends."""

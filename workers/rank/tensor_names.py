@@ -5,13 +5,13 @@ Each distinct set of names is sent once. A rank keeps what it has derived from t
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from itertools import chain
 
 from workers.collectives.gather import Gather, gather_distinct, number_distinct
 from workers.common.wire.fingerprints import pack_names, unpack_names
 from workers.common.wire.protocol import Plan
-from workers.numerics.update_stats import GradientOrder, GradientTable
+from workers.numerics.update_stats import GradientNames, GradientOrder, GradientTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,45 +34,35 @@ class GenerationTensors:
 
 
 class TensorNames:
-    """The names of one partition's tensors."""
+    """The names of one partition's tensors, packed before the rank joins a group, which would have to wait for it."""
 
     def __init__(
-        self, slots: Iterable[str], gradients: Iterable[str], keys: Iterable[str], untrained: Iterable[str]
+        self, slots: Iterable[str], gradients: Sequence[str], keys: Iterable[str], untrained: Iterable[str]
     ) -> None:
         """`gradients` are those that the rank measures, and `keys` the state tensors that it can checkpoint.
 
         The `untrained` keys form a set of their own, because it is the same for all optimizer shards.
         """
-        self._slots = pack_names(slots)
-        self._gradients = sorted(gradients)
+        self._gradients = GradientNames(gradients)
         self._keys = frozenset(keys)
-        self._untrained = self._keys.intersection(untrained)
+        untrained = self._keys.intersection(untrained)
+        self._packed = [*map(pack_names, (slots, gradients, self._keys - untrained, untrained))]
+        self._local_table = GradientTable(GradientOrder([sorted(gradients)]), [0], 0, self._gradients)
         self._find_order = lru_cache(maxsize=1)(_order_gradients)
         self._find_duplicates = lru_cache(maxsize=1)(partial(_find_duplicates, self._keys))
 
     def exchange(self, plan: Plan, rank: int, gather: Gather) -> GenerationTensors:
         """Exchange the names with all members."""
-        replica_size = plan.layout.ranks
-        keys = self._keys if rank < replica_size else frozenset[str]()
-        if replica_size == 1:
-            [slots] = gather_distinct(gather, rank, self._slots)
+        keys = self._keys if rank < plan.layout.ranks else frozenset[str]()
+        if plan.layout.ranks == 1:  # each rank has all gradients, and needs no peer's statistics
+            [slots] = gather_distinct(gather, rank, self._packed[0])
             return GenerationTensors(plan, self._local_table, slots, frozenset(), keys)
-        slots, gradients, trained, untrained = gather_distinct(gather, rank, self._slots, *self.packed)
+        slots, gradients, trained, untrained = gather_distinct(gather, rank, *self._packed)
         partitions, indices = number_distinct(gradients)
         table = GradientTable(self._find_order(partitions), indices, rank, self._gradients)
-        position = rank % replica_size
+        position = rank % plan.layout.ranks
         earlier = frozenset((*trained[:position], *untrained[:position]))
         return GenerationTensors(plan, table, slots, self._find_duplicates(earlier), keys)
-
-    @cached_property
-    def packed(self) -> tuple[bytes, bytes, bytes]:
-        """The names that only a partitioned model sends: its gradients, its other keys, and its untrained keys."""
-        return pack_names(self._gradients), pack_names(self._keys - self._untrained), pack_names(self._untrained)
-
-    @cached_property
-    def _local_table(self) -> GradientTable:
-        """The table of a rank that has all gradients."""
-        return GradientTable(GradientOrder([self._gradients]), [0], 0, self._gradients)
 
 
 def _order_gradients(partitions: tuple[bytes, ...]) -> GradientOrder:

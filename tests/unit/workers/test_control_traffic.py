@@ -87,7 +87,7 @@ def agree(all_stats, layout):
     plan = build_plan(len(all_stats), layout)
 
     def act(rank, reduce):
-        names = all_stats[rank].digests
+        names = [*all_stats[rank].digests][:: 1 if rank % 2 else -1]  # the statistics may have another order
         tensors = TensorNames(names, names, names, ()).exchange(plan, rank, partial(gather_bytes, reduce, HEADER))
         commit = StepCommit()
         commit.agree(HEADER, reduce, tensors.table, RECORDS, all_stats[rank])
