@@ -10,6 +10,7 @@ from typing import assert_never
 
 from service.control.health.hang import describe_hang, find_hung_ranks
 from service.control.state.job import Generation, PastFailure, Snapshot
+from service.control.state.membership import quote_losses
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from workers.common.messages.reason import Reason, identify, kinds_in, walk
 from workers.common.spec.model import Backoff, JobSpec
@@ -103,12 +104,12 @@ def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> 
 
 def describe_peer_losses(generation: Generation, seen: Seen) -> Reason | None:
     """Return the peer losses that parked ranks report, or None."""
-    texts = []
+    texts = {}
     for rank, number in enumerate(generation.hosts):
         report = seen.report(number)
         if report is not None and report.rank.lost is not None and report.rank.generation == generation.number:
-            texts.append(Reason.of("lost_its_peers", rank=rank, why=Reason.recognize(report.rank.lost.why)))
-    return Reason.all(texts) if texts else None
+            texts[rank] = report.rank.lost.why
+    return quote_losses("lost_its_peers", texts) if texts else None
 
 
 def _diagnose_host(rank: int, number: int, seen: Seen, was_ready: bool) -> Cause | None:

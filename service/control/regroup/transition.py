@@ -327,8 +327,9 @@ def _resolve_partition(
         for number in staying
         if number not in draft.live.hosts and not any(frozenset((number, other)) in broken_links for other in kept)
     ]
-    together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, losses.cuts)))
-    left_out = [number for number in staying if number not in together]
+    connected = {*kept, *largest_connected(joining, losses.cuts)}
+    together = tuple(number for number in staying if number in connected)
+    left_out = [number for number in staying if number not in connected]
     if not left_out:
         return staying, None
     draft.terminate(*left_out)

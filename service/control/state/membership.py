@@ -4,9 +4,10 @@ An unreachable rank is not necessarily dead. A member that its peers report as l
 also unresponsive.
 """
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import combinations
+from itertools import combinations, islice
 
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
@@ -25,6 +26,8 @@ INSTALLED = frozenset({"mindspore", "numpy"})
 """Numeric class keys for installed package versions."""
 MAX_MEMBERS_SEARCHED = 12
 """Maximum group size for the exact maximum-clique search; larger groups use a greedy approximation."""
+MAX_LOSSES_QUOTED = 8
+"""Every member reports a lost peer, and events and generations store the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +104,7 @@ def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Se
     """Collect the members' reports of lost peers in this generation; return None if there are none."""
     pairs = []
     cuts = []
-    texts = []
+    texts: dict[int, str] = {}
     parked = set()
     for number in members:
         report = get_rank_report(seen, number)
@@ -113,13 +116,19 @@ def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Se
             pairs += reported
             if report.lost.is_cut:
                 cuts += reported
-            texts.append(
-                Reason.of("of_rank", rank=generation.hosts.index(number), why=Reason.recognize(report.lost.why))
-            )
+            texts[generation.hosts.index(number)] = report.lost.why
     if not pairs:
         return None
     silent = tuple(sorted({peer for _, peer in pairs} - parked))
-    return PeerLosses(tuple(cuts or pairs), silent, Reason.all(texts), bool(cuts))
+    return PeerLosses(tuple(cuts or pairs), silent, quote_losses("of_rank", texts), bool(cuts))
+
+
+def quote_losses(code: str, texts: Mapping[int, str]) -> Reason:
+    """Quote the first few of the ranks' reports of lost peers, each in the message `code`, and count the others."""
+    first = islice(texts.items(), MAX_LOSSES_QUOTED)
+    quoted = Reason.all([Reason.of(code, rank=rank, why=Reason.recognize(why)) for rank, why in first])
+    others = len(texts) - MAX_LOSSES_QUOTED
+    return Reason.of("and_more", names=quoted, count=others) if others > 0 else quoted
 
 
 def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -> tuple[int, ...]:
@@ -131,11 +140,15 @@ def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -
                 if not any(frozenset(pair) in broken_links for pair in combinations(subset, 2)):
                     return subset
         return ()
-    kept: list[int] = []
+    unreachable: dict[int, set[int]] = defaultdict(set)
+    for pair in broken_links:
+        for member in pair:
+            unreachable[member] |= pair - {member}
+    kept: set[int] = set()
     # The sort is stable, so earlier members win ties.
-    for member in sorted(members, key=lambda member: sum(member in pair for pair in broken_links)):
-        if not any(frozenset((member, other)) in broken_links for other in kept):
-            kept.append(member)
+    for member in sorted(members, key=lambda member: len(unreachable[member])):
+        if kept.isdisjoint(unreachable[member]):
+            kept.add(member)
     return tuple(member for member in members if member in kept)
 
 
