@@ -5,7 +5,7 @@ queries the Ray head, and `wait` blocks until a host's status changes or its tim
 cached observations or start asynchronous work. The Ray implementation and the test fake pass the same contract tests.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Protocol
@@ -84,8 +84,8 @@ class Cluster(Protocol):
         """Wait up to `limit` for a host update. Return the jobs updated since the last call."""
         ...
 
-    def forget(self, job: str) -> None:
-        """Discard the observations of an ended job's dead hosts."""
+    def forget(self, job: str, keep: Container[int] = ()) -> None:
+        """Discard the observations of a job's dead hosts, except for the numbers in `keep`."""
         ...
 
     def close(self) -> None:

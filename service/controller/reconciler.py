@@ -30,7 +30,7 @@ from service.control.health.failure import has_hccl_failed
 from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Json, Phase, Snapshot
-from service.control.state.observation import Capacity, SealSeen
+from service.control.state.observation import Capacity, SealSeen, Seen
 from service.control.state.workers import Provider
 from service.controller.cache import JobCache
 from service.controller.drills import FireDrills
@@ -302,6 +302,7 @@ class Reconciler:
         self._nodes.record_audits(after.snapshot)
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
+            self._forget_past_hosts(after.snapshot, seen)
         self._status.show_ranks(after.snapshot, seen)
         self._apply(required_effects(after.snapshot, seen, self._stores.jobs.term), after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
@@ -311,6 +312,14 @@ class Reconciler:
         if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
+
+    def _forget_past_hosts(self, snapshot: Snapshot, seen: Seen) -> None:
+        """Discard the observations of the hosts that no decision reads any more."""
+        generations = filter(None, (snapshot.generation, snapshot.next))
+        keep = {number for generation in generations for number in (*generation.hosts, *generation.leaving)}
+        keep.update(host.number for host in snapshot.hosts)
+        if not keep.issuperset(seen.hosts):
+            self._cluster.forget(snapshot.job.id, keep)
 
     def _apply(self, effects: Sequence[Effect], snapshot: Snapshot, now: datetime) -> None:
         ends = []

@@ -209,6 +209,8 @@ def check_deaths(stage: Stage) -> None:
     assert ended(stage, cluster, first, place).is_cleaned_up
     assert cluster.names() == ()
     assert ended(stage, cluster, HostName("j1", 9), place).is_cleaned_up, "a host that never was is gone, too"
+    cluster.forget("j1", keep={2})
+    assert set(cluster.observe("j1")) == {2}
     cluster.forget("j1")
     assert cluster.observe("j1") == {}
     cluster.close()

@@ -4,7 +4,7 @@ Like Ray, it outlives controllers. Numerical behavior must be tested with real r
 """
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from random import Random
@@ -616,11 +616,11 @@ class FakeCluster:
                 updated.add(name.job)
         return frozenset(updated)
 
-    def forget(self, job: str) -> None:
+    def forget(self, job: str, keep: Container[int] = ()) -> None:
         """See Cluster.forget."""
-        self._known = {
-            name: observed for name, observed in self._known.items() if name.job != job or not _is_dead(observed)
-        }
+        for name in self._world.of.get(job, ()):
+            if name.number not in keep and _is_dead(self._known.get(name)):
+                del self._known[name]
 
     def close(self) -> None:
         """See Cluster.close."""
