@@ -7,6 +7,7 @@ import contextlib
 import subprocess
 import sys
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,9 +15,16 @@ import msgspec
 
 from workers.common.storage.disks import names_disk
 from workers.common.storage.retrying import names_data
-from workers.common.wire.activity import Activity, read_activity, read_device_wait
+from workers.common.wire.activity import Activity, read_device_wait, read_page
 from workers.common.wire.reports import RankReport, Stuck
-from workers.host.hang_rules import BLAMELESS_ACTIVITIES, ProcessSample, SampleHistory, add_sample, detect_hang
+from workers.host.hang_rules import (
+    BLAMELESS_ACTIVITIES,
+    EARLY_ACTIVITIES,
+    ProcessSample,
+    SampleHistory,
+    add_sample,
+    detect_hang,
+)
 from workers.host.process import RankProcess
 
 TICKS_PER_SECOND = 100
@@ -37,13 +45,15 @@ class ProcessTree:
     """The root's state, as /proc names it, or R if a descendant runs."""
     cpu_seconds: float
     names: frozenset[str]
+    pids: tuple[int, ...] = ()
 
 
 class HangWatcher:
     """Watches one rank process for signs that it hangs."""
 
-    def __init__(self, process: RankProcess, patience: float) -> None:
+    def __init__(self, process: RankProcess, patience: float, *, is_script: bool = False) -> None:
         self._process = process
+        self._is_script = is_script
         self._patience = patience
         self._history: SampleHistory | None = None
         self._step_seconds = 0.0
@@ -55,9 +65,13 @@ class HangWatcher:
         phase = Activity.SEND if report.state == "forming" else Activity.IDLE
         step = report.applied
         device_wait = 0
+        progress = None
         if report.state in IN_STEPS:
             page = self._process.folder / "phase"
-            phase, step = read_activity(page)
+            phase, step, counter = read_page(page)
+            # A generation's first steps may take longer, and a script may do anything within a step.
+            if report.step_seconds and not self._is_script:
+                progress = counter
             if phase in BLAMELESS_ACTIVITIES and (device_wait := read_device_wait(page)):
                 phase = Activity.COMPUTE
         state = tree.state
@@ -67,9 +81,13 @@ class HangWatcher:
         if phase is Activity.SAVE:  # a thread writes the checkpoint
             if report.trouble:  # no timeout during a storage outage
                 phase = Activity.IDLE
-            if _waits_for_disk(self._process.pid):
+            if "D" in _read_thread_states([self._process.pid]):
                 state = "D"
-        sample = ProcessSample(time.monotonic(), state, tree.cpu_seconds, phase, step, is_compiling, device_wait)
+        is_overdue = self._history is not None and self._history.pauses.current > self._step_seconds
+        threads = _read_thread_states(tree.pids if is_overdue and phase in EARLY_ACTIVITIES else ())
+        sample = ProcessSample(
+            time.monotonic(), state, tree.cpu_seconds, phase, step, is_compiling, device_wait, progress, threads
+        )
         self._history = add_sample(self._history, sample)
         self._step_seconds = report.step_seconds or self._step_seconds
         found = detect_hang(self._history, self._step_seconds, self._patience)
@@ -86,8 +104,8 @@ class HangWatcher:
         return msgspec.structs.replace(stuck, stack=stack)
 
 
-def _get_diagnosis(stuck: Stuck | None) -> tuple[str, int, bool] | None:
-    return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain)
+def _get_diagnosis(stuck: Stuck | None) -> tuple[str, int, bool, bool] | None:
+    return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain, stuck.is_early)
 
 
 def sample_process(pid: int) -> ProcessTree | None:
@@ -108,16 +126,19 @@ def sample_process(pid: int) -> ProcessTree | None:
     has_running_child = any(tree.state == "R" for tree in subtrees)
     state = "R" if has_running_child and not is_stopped else fields[0]
     seconds = ticks / TICKS_PER_SECOND + sum(tree.cpu_seconds for tree in subtrees)
-    return ProcessTree(state, seconds, frozenset({name}).union(*(tree.names for tree in subtrees)))
+    names = frozenset({name}).union(*(tree.names for tree in subtrees))
+    return ProcessTree(state, seconds, names, (pid, *(each for tree in subtrees for each in tree.pids)))
 
 
-def _waits_for_disk(pid: int) -> bool:
-    """Return whether any thread of a process waits for a disk (state D)."""
-    for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
-        with contextlib.suppress(OSError):  # it ended meanwhile
-            if stat.read_text().rpartition(")")[2].split()[0] == "D":
-                return True
-    return False
+def _read_thread_states(pids: Iterable[int]) -> frozenset[str]:
+    """Return the states of these processes' threads. In state D, a thread waits for a disk."""
+    states = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):  # the process ended meanwhile
+            for task in Path(f"/proc/{pid}/task").iterdir():
+                with contextlib.suppress(OSError):  # the thread did
+                    states.update((task / "stat").read_text(errors="replace").rpartition(")")[2].split()[:1])
+    return frozenset(states)
 
 
 def _stack(pid: int) -> str:

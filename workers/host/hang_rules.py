@@ -3,7 +3,8 @@
 A rank that is waiting for its peers is not at fault. Its wait is evidence against those peers.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from workers.common.storage.retrying import names_data
 from workers.common.wire.activity import Activity
@@ -19,6 +20,14 @@ MIN_CPU_SECONDS = 0.05
 """CPU time that counts as a sign of life. Timer threads use less than this in minutes."""
 MAX_USUAL_STEPS = 20.0
 """Lower bound on the activity timeouts, as a multiple of the typical step time."""
+EARLY_STEPS = 8.0
+"""The early timeout, for a rank that makes no progress at all, as a multiple of the typical step time."""
+PAUSE_MARGIN = 4.0
+"""The early timeout is also at least this multiple of the longest pause that the rank has recovered from."""
+EARLY_ACTIVITIES = frozenset({Activity.FETCH, Activity.COMPUTE, Activity.APPLY})
+"""The activities that belong to every step, so that the step time predicts their duration."""
+STARVED_CORES = 0.5
+"""A rank with a runnable thread that gets less CPU time than this is waiting for a core."""
 IDLE_SHARES = {
     Activity.FETCH: 0.5,
     Activity.COMPUTE: 1 / 6,
@@ -58,6 +67,19 @@ class ProcessSample:
     """Whether the accelerator's operator compiler has worked since the previous sample."""
     device_wait: int = 0
     """The sequence number of a wait for the device that counts as an activity of its own, or 0."""
+    progress: int | None = None
+    """The rank's progress counter. None disables the early timeout."""
+    thread_states: frozenset[str] = frozenset()
+    """The states of all threads in the process tree. Read only during a pause that is longer than a typical step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pauses:
+    """The times for which a rank has made no progress, in seconds."""
+
+    current: float = 0.0
+    longest: Mapping[Activity, float] = field(default_factory=dict)
+    """The longest pause that has ended, by activity."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +96,15 @@ class SampleHistory:
     """The time at which a signal stopped the process, or None if it is running."""
     compiled: float
     """The time of the latest operator compilation in the current activity, or else `entered`."""
+    pauses: Pauses
 
 
 def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHistory:
     """Update the summary with a new sample."""
     stopped = sample.at if sample.state == "T" else None
     if before is None or sample.at - before.last.at > MAX_SAMPLE_GAP_SECONDS:
-        return SampleHistory(sample, sample.at, sample, stopped, sample.at)
+        pauses = Pauses() if before is None else Pauses(longest=before.pauses.longest)
+        return SampleHistory(sample, sample.at, sample, stopped, sample.at, pauses)
     if stopped is not None and before.stopped is not None:
         stopped = before.stopped
     last = before.last
@@ -89,7 +113,20 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     is_alive = has_moved or sample.state in "RD" or sample.cpu - before.last_active.cpu >= MIN_CPU_SECONDS
     entered = sample.at if has_moved or sample.state == "D" else before.entered
     compiled = sample.at if sample.is_compiling else max(entered, before.compiled)
-    return SampleHistory(sample, entered, sample if is_alive else before.last_active, stopped, compiled)
+    pauses = _update_pauses(before.pauses, last, sample, has_restarted=compiled > before.compiled)
+    return SampleHistory(sample, entered, sample if is_alive else before.last_active, stopped, compiled, pauses)
+
+
+def _update_pauses(pauses: Pauses, last: ProcessSample, sample: ProcessSample, *, has_restarted: bool) -> Pauses:
+    """End the current pause if the rank has made progress. Otherwise extend it, unless the rank waits for its node."""
+    if has_restarted or sample.progress is None or sample.progress != last.progress:
+        longest = max(pauses.current, pauses.longest.get(last.phase, 0.0))
+        return Pauses(longest={**pauses.longest, last.phase: longest})
+    seconds = sample.at - last.at
+    waits_for_core = "R" in sample.thread_states and sample.cpu - last.cpu < STARVED_CORES * seconds
+    # In other activities, a thread in state D may write a checkpoint, or be blocked in the driver of a hung device.
+    waits_for_disk = "D" in sample.thread_states and sample.phase is Activity.FETCH
+    return pauses if waits_for_core or waits_for_disk else Pauses(pauses.current + seconds, pauses.longest)
 
 
 def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
@@ -97,6 +134,34 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
+    return _check_activity_timeouts(history, usual, patience) or _check_early_timeout(history, usual, patience)
+
+
+def _check_early_timeout(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
+    """Return evidence that counts only if all other ranks confirm it (service/control/health/hang.py)."""
+    sample = history.last
+    if sample.progress is None:
+        return None
+    limit = max(patience, EARLY_STEPS * usual)
+    if sample.phase in (Activity.SEND, Activity.GATHER):
+        how = "waiting"
+        seconds = sample.at - history.entered
+    elif sample.phase in EARLY_ACTIVITIES:
+        how = _classify_stall(history, patience)
+        seconds = history.pauses.current
+        limit = max(limit, PAUSE_MARGIN * history.pauses.longest.get(sample.phase, 0.0))
+    else:
+        return None
+    return Stuck(how, sample.phase.name.lower(), sample.step, seconds, is_early=True) if seconds >= limit else None
+
+
+def _classify_stall(history: SampleHistory, patience: float) -> str:
+    """Return 'idle' or 'busy'. A hang that recurs must get the same name from every timeout."""
+    is_idle = history.last.at - history.last_active.at >= IDLE_SHARES[history.last.phase] * patience
+    return "idle" if is_idle else "busy"
+
+
+def _check_activity_timeouts(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
     now = history.last.at
     phase = history.last.phase
     step = history.last.step
@@ -114,11 +179,12 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
         return check_timeout("waiting", history.entered, max(WAITING_SHARE * patience, min_timeout))
     if phase not in IDLE_SHARES:
         return None
+    how = _classify_stall(history, patience)
     # Operator compilation restarts the activity's timeout, until the timeout of a compilation has passed.
     return (
         check_timeout("idle", history.last_active.at, max(IDLE_SHARES[phase] * patience, min_timeout))
-        or check_timeout("busy", history.compiled, max(BUSY_SHARES[phase] * patience, min_timeout))
-        or check_timeout("busy", history.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, min_timeout))
+        or check_timeout(how, history.compiled, max(BUSY_SHARES[phase] * patience, min_timeout))
+        or check_timeout(how, history.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, min_timeout))
     )
 
 

@@ -22,10 +22,11 @@ def find_hung_ranks(
     - A rank is hung only while a peer waits for it, and not if most ranks stall: they may share a slow disk.
     - A rank stopped by a signal is hung even if no peer waits for it.
     - Conclusive evidence counts even if most ranks stall.
+    - Early evidence counts only against one node, for which all other ranks wait.
     - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)
-    suspects = _find_suspects(generation, members, seen)
+    suspects = _find_suspects(generation, members, seen) or _find_early_suspects(generation, members, seen)
     holding = [number for number in members if number in holders]
     if not set(holding) <= suspects.keys():
         return suspects
@@ -38,7 +39,7 @@ def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -
     stalled, waits, silent = _classify_members(generation, members, seen)
     # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
-        return {number: Stuck("silent", waits[0].phase, waits[0].step, waits[0].seconds) for number in silent}
+        return _blame_silent(silent, waits[0])
     are_few = 2 * len(stalled) <= len(members)
     has_witness = bool(waits) or len(members) == 1  # a single rank has no peer that could wait for it
     suspects = {}
@@ -48,6 +49,23 @@ def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -
         if stuck.how == "stopped" or blocks_others:
             suspects[number] = stuck
     return suspects
+
+
+def _find_early_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
+    """A stall on several nodes probably has a shared cause, such as a data server, so it gets the full timeout."""
+    stalled, waits, silent = _classify_members(generation, members, seen, includes_early=True)
+    if not waits:
+        return {}
+    suspects = stalled or _blame_silent(silent, waits[0])
+    do_others_wait = len(stalled) + len(waits) + len(silent) == len(members)
+    are_few = 2 * len(suspects) <= len(members)
+    reports = seen.reports(suspects)
+    is_one_node = len(reports) == len(suspects) and len({report.node for report in reports}) == 1
+    return suspects if do_others_wait and are_few and is_one_node else {}
+
+
+def _blame_silent(silent: Iterable[int], wait: Stuck) -> dict[int, Stuck]:
+    return dict.fromkeys(silent, Stuck("silent", wait.phase, wait.step, wait.seconds))
 
 
 def describe_stall(generation: Generation, seen: Seen) -> Reason:
@@ -62,7 +80,7 @@ def describe_stall(generation: Generation, seen: Seen) -> Reason:
 
 
 def _classify_members(
-    generation: Generation, members: Iterable[int], seen: Seen
+    generation: Generation, members: Iterable[int], seen: Seen, *, includes_early: bool = False
 ) -> tuple[dict[int, Stuck], list[Stuck], list[int]]:
     """Return the stalled members, the evidence of members that wait for peers, and the unresponsive hosts."""
     stalled: dict[int, Stuck] = {}
@@ -75,6 +93,8 @@ def _classify_members(
         if not isinstance(observed, Reporting) or observed.report.exit is not None:
             continue
         stuck = observed.report.stuck
+        if stuck is not None and stuck.is_early and not includes_early:
+            stuck = None
         if observed.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for
             if stuck is None or stuck.how != "waiting":
                 silent.append(number)

@@ -74,6 +74,11 @@ def test_timeouts_follow_the_typical_step_time() -> None:
     assert after(100, Activity.COMPUTE, usual=0.0) is None
 
 
+def test_an_idle_rank_is_called_idle_when_an_earlier_pass_began_the_activity() -> None:
+    samples = [ProcessSample(at, "S", min(at, 5), Activity.COMPUTE, 7) for at in range(181)]
+    assert judged(samples, usual=9.0).how == "idle"
+
+
 def test_disk_wait_has_no_timeout() -> None:
     assert after(10_000, Activity.FETCH, state="D") is None
 
@@ -100,17 +105,17 @@ def page(tmp_path):
 
 
 @pytest.fixture
-def watch(tmp_path, monkeypatch):
+def watch(tmp_path, monkeypatch, request):
     """A function that samples a rank without CPU use once per simulated second, and returns the last diagnosis."""
     clock = itertools.count()
     monkeypatch.setattr(hang_evidence, "time", SimpleNamespace(monotonic=lambda: next(clock)))
     monkeypatch.setattr(hang_evidence, "_stack", lambda pid: "")
     process = SimpleNamespace(folder=tmp_path, pid=os.getpid(), output=Output(tmp_path / "none"))
-    watcher = hang_evidence.HangWatcher(process, PATIENCE)
-    report = RankReport("training", step_seconds=USUAL)
-    tree = hang_evidence.ProcessTree("S", 0, frozenset())
+    watcher = hang_evidence.HangWatcher(process, PATIENCE, is_script=getattr(request, "param", "") == "script")
 
-    def sample(seconds):
+    def sample(seconds, step_seconds=USUAL, pids=()):
+        report = RankReport("training", step_seconds=step_seconds)
+        tree = hang_evidence.ProcessTree("S", 0, frozenset(), pids)
         *_, stuck = (watcher.sample(report, tree, is_compiling=False) for _ in range(seconds))
         return stuck and (stuck.how, stuck.phase)
 
@@ -145,3 +150,25 @@ def test_a_device_wait_keeps_the_timeout_of_a_compilation(page, watch):
     with page.awaiting_device():
         assert watch(120) is None
         assert watch(1) == ("idle", "compile")
+
+
+def test_each_pass_restarts_the_early_timeout(page, watch):
+    for _ in range(2):
+        page.enter(Activity.COMPUTE, 7)
+        assert watch(18, step_seconds=9) is None
+    page.enter(Activity.COMPUTE, 7)
+    assert watch(72, step_seconds=9) is None
+    assert watch(1, step_seconds=9) == ("idle", "compute")
+
+
+@pytest.mark.parametrize(("watch", "step_seconds"), [("script", 9), ("program", 0)], indirect=["watch"])
+def test_a_script_and_a_new_generation_have_no_early_timeout(page, watch, step_seconds):
+    page.enter(Activity.COMPUTE, 7)
+    watch(1, step_seconds=9)
+    assert watch(179, step_seconds) is None
+    assert watch(1, step_seconds) == ("idle", "compute")
+
+
+def test_a_runnable_thread_without_cpu_time_suspends_the_early_timeout(page, watch):
+    page.enter(Activity.COMPUTE, 7)
+    assert watch(100, step_seconds=9, pids=(os.getpid(),)) is None  # this thread runs while it reads the states

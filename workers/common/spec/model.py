@@ -395,8 +395,9 @@ class Limits(Section):
     step: Timeout = 60
     """Hang timeout, in seconds, for a rank that makes no progress while its peers wait. If the rank uses no CPU time,
     half of it applies to data loading and a sixth to computation. It is multiplied by 10 for a checkpoint save, and by
-    60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps. The unscaled value also
-    limits the state transfer of a live layout change.
+    60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps, except that a node which
+    makes no progress at all gets the unscaled value or 8 steps, whichever is longer. The unscaled value also limits the
+    state transfer of a live layout change.
     """
     stop: Timeout = 120
     """Shutdown timeout, in seconds: the time allowed for leaving ranks to finish the checkpoint in progress."""

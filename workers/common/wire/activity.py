@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
 
-PAGE = struct.Struct("<BxxxxxxxQ")
+PAGE = struct.Struct("<BxxxIQ")
+"""The activity, the progress counter and the step. Every `enter` increments the counter, so every pass does."""
 DEVICE_WAIT = struct.Struct("<Q")
 """Follows PAGE. The sequence number of the rank's oldest unfinished wait for its own device, or 0."""
 PAGE_BYTES = PAGE.size + DEVICE_WAIT.size
@@ -82,19 +83,21 @@ class ActivityPage:
         self.on_change: Callable[[Activity], None] | None = None
         """Called on each activity change while a profile is being recorded."""
         self._lock = threading.Lock()
+        self._progress = 0
         self._wait_count = 0
         self._device_waits: set[int] = set()
 
     def enter(self, phase: Activity, step: int) -> None:
         """Publish the current activity and step index."""
-        PAGE.pack_into(self._map, 0, phase, step)
+        self._progress = (self._progress + 1) & 0xFFFFFFFF
+        PAGE.pack_into(self._map, 0, phase, self._progress, step)
         if self.on_change is not None:
             self.on_change(phase)
 
     @contextmanager
     def within(self, phase: Activity) -> Iterator[None]:
         """Publish a nested activity, and restore the previous one on exit."""
-        before, step = PAGE.unpack_from(self._map)
+        before, _, step = PAGE.unpack_from(self._map)
         self.enter(phase, step)
         try:
             yield
@@ -122,11 +125,17 @@ class ActivityPage:
 
 def read_activity(path: Path) -> tuple[Activity, int]:
     """Return the last published activity and step index, or (IDLE, 0) if the page does not exist."""
+    activity, step, _ = read_page(path)
+    return activity, step
+
+
+def read_page(path: Path) -> tuple[Activity, int, int]:
+    """Return the result of `read_activity`, and the progress counter."""
     try:
-        code, step = PAGE.unpack(path.read_bytes()[: PAGE.size])
+        code, progress, step = PAGE.unpack_from(path.read_bytes())
     except (OSError, struct.error):
-        return Activity.IDLE, 0
-    return Activity(code), step
+        return Activity.IDLE, 0, 0
+    return Activity(code), step, progress
 
 
 def read_device_wait(path: Path) -> int:

@@ -235,6 +235,8 @@ class Stuck(msgspec.Struct, frozen=True):
     """Whether it has lasted so long that no slow disk explains it."""
     stack: str = ""
     """The stacks of its threads, and the last lines it wrote."""
+    is_early: bool = False
+    """Whether only the early timeout has expired (workers/host/hang_rules.py)."""
 
 
 class Health(msgspec.Struct, frozen=True):
