@@ -24,6 +24,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.tensors import DeviceTensor, Readable, read_array
 from workers.common.wire.protocol import Member, Plan, decode, encode
 from workers.numerics.flat_buffer import aligned_zeros
+from workers.numerics.grid import needs_grid
 from workers.numerics.state import Array, State
 from workers.rank.device_copies import DeviceCopier, Request, create_copier
 from workers.rank.generation import Generation
@@ -40,7 +41,8 @@ class SenderInventory(msgspec.Struct, frozen=True, array_like=True):
 
     tensors: dict[str, int]
     """The bytes of each tensor."""
-    extras: StateExtras
+    extras: StateExtras | None
+    """Only from the first sender of a receiver that is no sender itself. They may have megabytes of records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,8 @@ class Handover:
 
     plan: Plan
     senders: range
-    receivers: tuple[int, ...]
+    receivers: Mapping[int, range]
+    """Each receiver with the senders that it may copy from."""
 
     @property
     def source_plan(self) -> Plan:
@@ -69,11 +72,23 @@ def plan_transfer(plan: Plan, *, is_in_process: bool) -> Handover:
     members = tuple(msgspec.structs.replace(member, rank=rank) for rank, member in enumerate(processes.values()))
     training = set(map(_identify, plan.members))
     candidates = members if is_in_process else members[len(plan.givers) :]
-    receivers = tuple(each.rank for each in candidates if _identify(each) in training)
+    receivers = _assign_senders(plan, [each for each in candidates if _identify(each) in training])
     # A derived secret keeps this group's connections distinct from the training group's.
     secret = hmac.digest(bytes.fromhex(plan.secret), b"handover", "sha256").hex()
     group_plan = msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
     return Handover(group_plan, range(len(plan.givers)), receivers)
+
+
+def _assign_senders(plan: Plan, receivers: Sequence[Member]) -> dict[int, range]:
+    """Return each receiver's senders. In a large job they are one replica, so that its inventories list a tensor once.
+
+    A receiver takes the replica of its own host, and the other receivers are spread over all replicas.
+    """
+    count = len(plan.givers)
+    size = plan.given_in.ranks if needs_grid(count) else count
+    replicas = [range(begin, begin + size) for begin in range(0, count, size)]
+    own = {each.host: replicas[rank // size] for rank, each in enumerate(plan.givers)}
+    return {each.rank: own.get(each.host, replicas[each.rank % len(replicas)]) for each in receivers}
 
 
 def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target: State) -> None:
@@ -123,10 +138,15 @@ def transfer_state(  # noqa: PLR0913
     """
     is_sender = group.rank in transfer.senders
     is_receiver = group.rank in transfer.receivers
-    senders = [rank for rank in transfer.senders if rank != group.rank] if is_receiver else []
-    receivers = [rank for rank in transfer.receivers if rank != group.rank] if is_sender else []
-    inventory = Outgoing(encode(SenderInventory({name: array.nbytes for name, array in held.items()}, extras)))
-    received = group.exchange(dict.fromkeys(receivers, inventory), dict.fromkeys(senders, ()))
+    senders = [rank for rank in transfer.receivers.get(group.rank, ()) if rank != group.rank]
+    receivers = [rank for rank, sources in transfer.receivers.items() if group.rank in sources and rank != group.rank]
+    held_bytes = {name: array.nbytes for name, array in held.items()}
+    outgoing = dict.fromkeys(receivers, Outgoing(encode(SenderInventory(held_bytes, None))))
+    newcomers = [
+        rank for rank in receivers if rank not in transfer.senders and transfer.receivers[rank][0] == group.rank
+    ]
+    outgoing |= dict.fromkeys(newcomers, Outgoing(encode(SenderInventory(held_bytes, extras))))
+    received = group.exchange(outgoing, dict.fromkeys(senders, ()))
     inventories = {sender: decode(SenderInventory, message.header) for sender, message in received.items()}
     missing = [name for name in target.names if name not in held] if is_receiver else []
     sizes = {sender: each.tensors for sender, each in inventories.items()}
@@ -136,7 +156,9 @@ def transfer_state(  # noqa: PLR0913
     else:
         copier.copy(receivers, {sender: Request(names, {}) for sender, names in requests.items()})
     if not is_sender:
-        extras = inventories[senders[0]].extras
+        sent_extras = inventories[senders[0]].extras
+        assert sent_extras is not None, "the first sender has sent them"
+        extras = sent_extras
     if is_receiver:
         _copy_unshared(held, target, copier)
         adopt_position(target, extras)

@@ -9,6 +9,7 @@ import pytest
 from tests.unit.workers.test_collectives import members, together
 from workers.common.errors import PartitionReleased, PeerLost, ProgramError
 from workers.common.wire.protocol import Layout
+from workers.numerics import grid
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import State
 from workers.rank.handover import plan_transfer, transfer_state
@@ -96,3 +97,21 @@ def test_ranks_swap_tensors_and_do_not_write_those_that_stay():
         transfer = plan_transfer(msgspec.structs.replace(plan, givers=plan.members[:2]), is_in_process=True)
         results = together([replace(rank, plan=transfer.plan) for rank in ranks], act)
     assert results == [(7, {name: {values[name][0]} for name in names}) for names in after]
+
+
+def test_a_receiver_of_a_large_job_copies_from_one_replica(monkeypatch):
+    monkeypatch.setattr(grid, "MAX_MESH", 2)
+    before = ("a", "b", "a", "b", "", "")
+
+    def act(rank, group):
+        replica = 1 + group.rank // 2
+        local = {name: np.full(10, replica, np.float32) for name in before[group.rank]}
+        target = State({name: np.zeros(10, np.float32) for name in "ab"}, ())
+        transfer_state(transfer, group, local, StateExtras(7 if local else 0, b"", b"", {}, (), ()), target)
+        return target.step, {value for array in target.arrays.values() for value in array}
+
+    with members(6) as ranks:
+        plan = msgspec.structs.replace(ranks[0].plan, givers=ranks[0].plan.members[:4], given_in=Layout(tensor=2))
+        transfer = plan_transfer(plan, is_in_process=True)
+        results = together([replace(rank, plan=transfer.plan) for rank in ranks], act)
+    assert results == [(7, {replica}) for replica in (1, 1, 2, 2, 1, 2)]
