@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pydantic import ValidationError
 
 from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import MAX_RANKS
 from workers.common.spec.model import JobFields, JobSpec, Layout, check_replica_multiple, find_sharding_conflicts
 from workers.common.spec.validation import describe_value_error
 
@@ -18,6 +19,11 @@ def check_script_devices(spec: JobFields, ranks: int) -> Reason | None:
         if spec.script and ranks > 1 and 0 < share < 1:
             return Reason.of("resource_script_share", field=field, value=format(share, "g"), library=library)
     return None
+
+
+def check_replica_size(layout: Layout) -> Reason | None:
+    """Return why a replica is too large, or None. A job has at least one replica, whatever its `ranks`."""
+    return Reason.of("replica_too_large", count=layout.ranks, most=MAX_RANKS) if layout.ranks > MAX_RANKS else None
 
 
 def find_device_conflicts(spec: JobFields, layout: Layout) -> Iterator[tuple[str, int | str, Reason]]:
@@ -53,6 +59,8 @@ def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | 
     """Return why the job cannot switch to `layout` and what to do instead, or None if it can."""
     if spec.script:
         return Reason.of("layout_script")
+    if problem := check_replica_size(layout):
+        return problem
     if (conflict := next(find_device_conflicts(spec, layout), None)) is not None:
         return conflict[2]
     if conflicts := [why for _, why in find_sharding_conflicts(spec, layout)]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 
 from service.admission.checkpoints import find_start
-from service.admission.sizing import check_script_devices, find_device_conflicts
+from service.admission.sizing import check_replica_size, check_script_devices, find_device_conflicts
 from service.admission.teams import check_minimum_size, check_priority
 from service.backend import Backend
 from workers.common.errors import ProgramError
@@ -37,6 +37,8 @@ def check_submission(
     """Return the checkpoint to resume from, if any, and the errors. `can_see` tests access to a team's jobs."""
     errors = [*draft.errors, *_check_bundle(draft, back), *limit_errors(_check_data(draft, back))]
     errors += [*_check_devices(draft), *check_labels(draft.fields.labels)]
+    if problem := check_replica_size(draft.fields.layout):
+        errors.append(field_error("layout", draft.fields.layout.cli_syntax, problem))
     if "mlflow" in draft.fields.track and not back.has_mlflow:
         text = Reason.of("mlflow_not_configured")
         errors.append(field_error("track", draft.fields.track, text))

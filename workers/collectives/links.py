@@ -27,6 +27,8 @@ DIGEST_BYTES = 32
 HELLO = struct.Struct("!4sIII")
 MAGIC = b"MSTR"
 ACK = b"\1"
+BACKLOG = 65_535
+"""All peers may connect at once, and before this rank accepts. The kernel lowers it to net.core.somaxconn."""
 AuthenticatedPeer = tuple[int, bytes]
 """A peer's rank and shared-memory locator."""
 HandshakeSteps = Generator[bytes | int, bytes, AuthenticatedPeer]
@@ -49,7 +51,7 @@ class Listener:
 
 def listen(host: str, memory: SharedMemory | None = None) -> Listener:
     """Bind a listener on a free port of `host`."""
-    sock = socket.create_server((host, 0), family=family_of(host), backlog=128)
+    sock = socket.create_server((host, 0), family=family_of(host), backlog=BACKLOG)
     sock.setblocking(False)
     return Listener(sock, memory)
 

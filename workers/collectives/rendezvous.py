@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
+from workers.collectives.descriptors import reserve_descriptors
 from workers.collectives.group import Group
 from workers.collectives.links import (
     AbortSignal,
@@ -47,6 +48,7 @@ def form_group(
     """
     rendezvous = _Rendezvous(plan, rank, listener, abort_signal or AbortSignal(), peers_of(plan, rank))
     try:
+        reserve_descriptors(len(rendezvous.peers))
         rendezvous.run(time.monotonic() + limit.total_seconds())
     except BaseException:
         for link in rendezvous.links.values():

@@ -25,6 +25,7 @@ from workers.common.errors import (
     ProgramError,
     StepAborted,
     StorageError,
+    UnfitNode,
     WorkerError,
 )
 from workers.common.messages.reason import Reason
@@ -177,7 +178,7 @@ def classify_error(error: WorkerError) -> str:
     """Return the failure kind of an error that Muster raised."""
     if isinstance(error, ProgramError):
         return "user"
-    return "storage" if isinstance(error, StorageError | PartitionReleased | DeviceUnusable) else "muster"
+    return "storage" if isinstance(error, StorageError | PartitionReleased | DeviceUnusable | UnfitNode) else "muster"
 
 
 def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:

@@ -31,6 +31,7 @@ from workers.rank.regroup import aborts_generation
 from workers.rank.replaying import Replayer
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
+from workers.rank.weights_hash import check_weight_count
 
 RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""
@@ -46,6 +47,8 @@ class Session:
         self._channel = channel
         self._storage = storage
         self._rank_state = RankState(work, prepared, channel, storage, page)
+        if work.layout.network > 1:
+            check_weight_count(self._rank_state.state)
         self._left_at: float | None = None
         self._partitions: Partitions[Prepared] | None = None
         if prepared.partitioner is not None:

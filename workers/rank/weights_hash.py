@@ -13,8 +13,10 @@ import msgspec
 import numpy as np
 
 from workers.collectives.buffers import as_bytes, copy_received
-from workers.collectives.group import Group, Outgoing
+from workers.collectives.group import MAX_HEADER_BYTES, Group, Outgoing
 from workers.collectives.reduce import Reduce
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
@@ -51,6 +53,13 @@ def weights_sha256(
         _serve_weights(state, group, sources, group.rank % ranks, state.hashed[len(state.weights) :])
     headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
     return headers[0].state.decode()
+
+
+def check_weight_count(state: State) -> None:
+    """Raise ProgramError if a partition's list of weights exceeds a message, which would fail the job at its end."""
+    size = len(encode(_describe_weights(state, state.hashed)))
+    if size > MAX_HEADER_BYTES:
+        raise ProgramError(Reason.of("too_many_weights", count=len(state.hashed), size=size, most=MAX_HEADER_BYTES))
 
 
 def _list_sources(rank: int, ranks: int, zero_degree: int) -> list[int]:

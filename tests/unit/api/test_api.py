@@ -55,6 +55,7 @@ def test_a_dry_run_checks_and_stores_nothing(bench: Bench) -> None:
         ({"program": "main:build"}, "program", "no module 'main'"),
         ({"bundle": "f" * 64}, "bundle", "was not uploaded"),
         ({"ranks": {"initial": 1, "min": 0}}, "ranks.min", "greater than 0"),
+        ({"layout": {"tensor": 128, "stages": 1024}, "ranks": {}}, "layout", "131072 ranks"),
     ],
 )
 def test_a_refusal_names_field_and_remedy(bench: Bench, changes: Json, field: str, words: str) -> None:

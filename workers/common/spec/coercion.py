@@ -27,6 +27,8 @@ from workers.common.wire.protocol import SPEEDS
 NUMBER = re.compile(r"[-+]?([0-9]+([.,][0-9]*)?|[.,][0-9]+)([eE][-+]?[0-9]+)?")
 MAX_NUMBER = 1 << 31
 """Exclusive upper bound. Larger values would overflow database columns and timedeltas in the controller."""
+MAX_RANKS = 1 << 16
+"""The plan and the step headers of such a job still fit one message each (docs/reference/limits.md)."""
 MAX_NAME_BYTES = 200
 """The byte limit exists because job names are used in directory names."""
 VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -203,7 +205,7 @@ Epochs = Annotated[
     ),  # the same for requests and responses
 ]
 """An integral value stays an integer, which earlier releases require."""
-BoundedCount = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
+BoundedCount = Annotated[int, Field(gt=0, le=MAX_RANKS), BeforeValidator(to_int)]
 """A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""
 Text = Annotated[str, BeforeValidator(to_str)]
 Name = Annotated[Text, AfterValidator(normalize_name)]
