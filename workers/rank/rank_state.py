@@ -103,6 +103,8 @@ class RankState:
         self.evaluation: dict[str, float] = {}
         self.holds_state = False
         """Whether `state` is the job's state at `state.step`. It is not until a rank has loaded or received it."""
+        self.damaged_files: tuple[str, ...] = ()
+        """The checkpoint files that made the latest `load` fall back."""
         self.is_reproducible = not work.is_relaxed
         self.pending_completions: tuple[int, ...] = ()
         """The evaluated steps whose completions may be missing. Members may differ in the steps that have them."""
@@ -110,14 +112,15 @@ class RankState:
         """When the last step was applied, or a generation began."""
         self._declare_constants()
 
-    def load(self, plan: Plan, *, verify_all: bool) -> None:
-        """Load the plan's checkpoint. See restoring.py for `verify_all`."""
+    def load(self, plan: Plan, suspects: frozenset[str] = frozenset()) -> None:
+        """Load the plan's checkpoint. See restoring.py for `suspects`."""
         began = time.monotonic()
         origins = self.checkpointing.origins
         numerics = self.checkpointing.numeric_class
         frozen_names = self.list_frozen() if is_at_branch(self.storage, plan.job) else ()
         frozen_digests = digest_tensors(self.state, frozen_names)
-        loaded = restore(self.state, self.storage, plan, self.engine.sampling, origins, numerics, verify_all=verify_all)
+        loaded = restore(self.state, self.storage, plan, self.engine.sampling, origins, numerics, suspects)
+        self.damaged_files = loaded.damaged
         notes = *apply_settings(self.state, loaded.head, frozen_digests), *describe_numeric_changes(loaded, numerics)
         if loaded.number:
             self.saving.note_restored(loaded.step)
@@ -365,7 +368,7 @@ class RankState:
         tensors = replace(self.state)  # shares the arrays, so that `restore` changes neither the step nor the ledgers
         origins = self.checkpointing.origins
         numerics = self.checkpointing.numeric_class
-        loaded = restore(tensors, self.storage, plan, self.engine.sampling, origins, numerics, verify_all=False)
+        loaded = restore(tensors, self.storage, plan, self.engine.sampling, origins, numerics)
         if not loaded.number or loaded.step != step:
             raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
         apply_settings(tensors, loaded.head, {})

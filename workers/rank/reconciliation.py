@@ -22,11 +22,8 @@ def reconcile(generation: Generation) -> None:
     state = rank_state.state
     has_peers = len(generation.groups.state_peers) > 1
     headers = _gather_states(generation, has_peers)
-    restored_different_steps = plan.restore is not None and len({header.applied for header in headers}) > 1
-    if restored_different_steps:
-        # A rank skipped a checkpoint for damage in tensors that the others did not read.
-        rank_state.load(plan, verify_all=True)
-        headers = _gather_states(generation, has_peers)
+    if plan.restore is not None:
+        headers = _agree_on_checkpoint(generation, has_peers, headers)
     headers = _settle_step(generation, has_peers, headers)
     # A rank must know the pending saves before it gets the state, since it may outlive their holders.
     rank_state.checkpointing.resume_queue(headers, plan.generation, group.rank)
@@ -44,6 +41,24 @@ def reconcile(generation: Generation) -> None:
     if plan.restore is not None:  # after a restart, no member may be behind
         raise_restore_mismatch(rank_state.get_restored(), applied, received.step)
     rank_state.adopt_extras(received, applied)
+
+
+def _agree_on_checkpoint(generation: Generation, has_peers: bool, headers: tuple[Header, ...]) -> tuple[Header, ...]:
+    """Restore again while the members have different steps and find further damage. Return the updated headers.
+
+    A rank skips a checkpoint for damage in tensors that the others do not read. They verify only those files.
+    """
+    rank_state = generation.rank_state
+    suspects: frozenset[str] | None = None
+    while len({header.applied for header in headers}) > 1:
+        reported = generation.all_gather(rank_state.damaged_files, tuple[str, ...])
+        known = frozenset(suspects or ()).union(*reported)
+        if known == suspects:
+            break
+        suspects = known
+        rank_state.load(generation.plan, suspects)
+        headers = _gather_states(generation, has_peers)
+    return headers
 
 
 def _find_communicator(generation: Generation, is_behind: bool) -> Communicator | None:

@@ -1,8 +1,8 @@
 """Loading of the latest valid checkpoint into a rank's weights and optimizer state, when a job restarts.
 
 The checkpoint must match the program's tensors and sampler settings, but may come from any layout. A rank loads only
-the tensors that it holds, in place. It can also verify the checksums of the others, so that all ranks skip the same
-damaged checkpoints.
+the tensors that it holds, in place. It can also verify the files that others have found damaged, so that all ranks
+skip the same checkpoints.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -36,12 +36,11 @@ def restore(  # noqa: PLR0913
     sampling: Sampling,
     origins: Origins,
     numeric_class: Mapping[str, str],
-    *,
-    verify_all: bool,
+    suspects: Collection[str] = (),
 ) -> Loaded:
     """Read the plan's newest valid checkpoint into the state, if there is one, and return it.
 
-    With `verify_all`, the tensors of other ranks must be intact too, so that all ranks select the same checkpoint.
+    The files in `suspects` must be intact too, so that all ranks select the same checkpoint.
     Raises DivergenceError if the checkpoint does not match the program.
     """
     assert plan.restore is not None, "only a restart restores"
@@ -54,7 +53,7 @@ def restore(  # noqa: PLR0913
         load_converted(storage, checkpoint, {name: targets.pop(name) for name in converted})
         return targets
 
-    loaded = load_newest(storage, plan.job, plan.restore.below, select, verify_all=verify_all)
+    loaded = load_newest(storage, plan.job, plan.restore.below, select, suspects=suspects)
     if loaded.number:
         state.step = loaded.step
         state.ledger = bytes.fromhex(loaded.head["ledger"])

@@ -85,7 +85,7 @@ class Session:
         if not plan.givers:
             self._select_partition(find_mesh(plan, rank))
         if plan.restore is not None and not self._rank_state.holds_state:
-            self._rank_state.load(plan, verify_all=False)
+            self._rank_state.load(plan)
         if self._left_at is not None:
             # `detect` runs from the last applied step to the end of the generation, and includes the discarded step.
             # `decide` runs from then until this plan arrived.

@@ -163,8 +163,8 @@ def test_an_empty_shard_verifies(store):
     savers = [begin(store.client, make_state("a"), writer=(writer, 2)) for writer in (0, 1)]
     for saver in savers:
         saver.wait()
-    for verify_all in (False, True):
-        assert_equal(load(store.client, verify_all=verify_all).tensors, make_state("a"))
+    for suspects in ((), store.list("jobs/j/saves")):
+        assert_equal(load(store.client, suspects=suspects).tensors, make_state("a"))
 
 
 def test_waiting_for_a_long_upload_is_reported(store, monkeypatch):

@@ -168,7 +168,7 @@ def test_files_are_plain_safetensors_with_the_checksum_that_earlier_releases_ver
     np.testing.assert_equal(load(storage).tensors, state)
 
 
-def test_only_selected_tensors_are_read_unless_all_are_verified(storage):
+def test_only_selected_tensors_are_read_unless_a_file_is_suspected(storage):
     for step in (1, 2):
         begin(storage, make_state(), step).wait()
     flip_last_bit(storage, storage.written[-1])
@@ -177,8 +177,9 @@ def test_only_selected_tensors_are_read_unless_all_are_verified(storage):
     assert load(storage, select=lambda _: target).step == 2
     assert storage.bytes_read == target["b"].nbytes
     np.testing.assert_equal(target, make_state("b"))
-    loaded = load(storage, select=lambda _: target, verify_all=True)
-    assert loaded.step == 1
+    loaded = load(storage, select=lambda _: target, suspects=storage.written[-1:])
+    assert (loaded.step, loaded.damaged) == (1, (storage.written[-1],))
+    assert storage.bytes_read == 5 * target["b"].nbytes, "of the earlier checkpoint, only the target is read"
     assert has_code(loaded.skipped[0], "other_checksum")
 
 

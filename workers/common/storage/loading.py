@@ -1,6 +1,6 @@
 """Checkpoint loading by range reads into the caller's arrays, with fallback to earlier checkpoints."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -47,6 +47,8 @@ class Loaded:
     tensors: dict[str, Array]
     skipped: tuple[str, ...]
     """The reasons why newer checkpoints were skipped."""
+    damaged: tuple[str, ...] = ()
+    """The keys of the files that were the cause."""
 
 
 def allocate_all(checkpoint: Checkpoint) -> dict[str, Array]:
@@ -60,14 +62,15 @@ def load_newest(
     below: int,
     select: Callable[[Checkpoint], dict[str, Array]] = allocate_all,
     *,
-    verify_all: bool = False,
+    suspects: Container[str] = (),
 ) -> Loaded:
     """Load the latest valid checkpoint numbered below `below`, or the initial state if there is none.
 
-    `select` returns the arrays to fill. Other tensors are read only with `verify_all`, for their checksums.
+    `select` returns the arrays to fill. The files whose keys are in `suspects` are verified whole.
     Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
+    damaged: list[str] = []
     entries = select_valid_checkpoints(read_summaries(storage, job, below)) if below > 1 else []
     for entry in reversed(entries):
         if isinstance(entry, Broken):
@@ -76,27 +79,31 @@ def load_newest(
             try:
                 checkpoint = read_manifest(storage, job, entry)
                 targets = select(checkpoint)
-                _load(storage, checkpoint, targets, verify_all=verify_all)
+                _load(storage, checkpoint, targets, suspects)
             except CorruptFile as error:
                 skipped.append(Reason.from_error(error))
+                damaged.append(error.key)
             else:
-                return Loaded(entry.number, entry.step, entry.manifest["head"], targets, tuple(skipped))
+                return Loaded(entry.number, entry.step, entry.manifest["head"], targets, tuple(skipped), tuple(damaged))
     if skipped:
         raise RestoreError(Reason.of("refused_checkpoints", why=skipped))
     return Loaded(0, 0, {}, {}, ())
 
 
-def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array], *, verify_all: bool) -> None:
+def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array], suspects: Container[str]) -> None:
     pieces = checkpoint.manifest["pieces"]
-    verified = sum(piece["size"] for piece in pieces if verify_all and is_indexed(piece))
+    suspected = [piece for piece in pieces if piece["key"] in suspects]
+    verified = sum(piece["size"] for piece in suspected if is_indexed(piece))
     with STARTUP.track("restoring", verified + sum(array.nbytes for array in targets.values())):
-        prefers_range_reads = storage.is_remote and not verify_all
-        if prefers_range_reads and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
+        for piece in suspected:
+            with reporting_damage(storage, checkpoint, piece):
+                verify_piece(storage, piece)
+        if storage.is_remote and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
             _load_in_parallel(storage, checkpoint, targets)
             return
         for piece in pieces:
             with reporting_damage(storage, checkpoint, piece):
-                _load_piece(storage, piece, targets, verify_all=verify_all)
+                _load_piece(storage, piece, targets)
 
 
 def _load_in_parallel(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]) -> None:
@@ -131,10 +138,10 @@ def _load_run(
                 target[...] = buffer
 
 
-def _load_piece(storage: Storage, piece: Json, targets: Mapping[str, Array], *, verify_all: bool) -> None:
+def _load_piece(storage: Storage, piece: Json, targets: Mapping[str, Array]) -> None:
     names = [name for name in piece["tensors"] if name in targets]
     reads_unchecked_tensors = bool(names) and not is_indexed(piece)  # earlier releases have only a checksum per file
-    if verify_all or reads_unchecked_tensors:
+    if reads_unchecked_tensors:
         verify_piece(storage, piece)
     else:
         verify_size(storage, piece)
