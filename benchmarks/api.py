@@ -38,7 +38,7 @@ from service.store import tables as t
 from service.store.bulk import BulkStore
 from service.store.engine import migrate, open_engine, writing
 from service.store.lease import new_term
-from service.store.metrics import update_aggregates
+from service.store.points import update_aggregates
 from service.store.storage_usage import StorageUsageStore
 from tests.eventually import eventually
 from tests.postgres import running
