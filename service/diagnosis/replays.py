@@ -1,11 +1,9 @@
 """Planning of replay jobs: their steps, spec and nodes, and the files that they start from."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-
-import msgspec
 
 from service.backend import Backend
 from service.control.scheduling.claims import constraint_of
@@ -28,7 +26,7 @@ from workers.common.storage.lineage import (
     relocate_inputs,
     select_valid_checkpoints,
 )
-from workers.common.storage.replays import ReplayRequest, describe, report_key, request_key
+from workers.common.storage.replays import ReplayRequest, describe, encode_request, report_key, request_key
 
 MAX_SEGMENTS = 16
 """The most jobs that one verification submits."""
@@ -49,8 +47,8 @@ OMITTED_FIELDS = {
     "checkpoint",
 }
 """The fields that a replay resets. None changes the steps that it recomputes."""
-Files = dict[str, bytes | str]
-"""By storage key, in the order of writing: the contents, or the key of the file to copy."""
+Files = dict[str, bytes | Iterator[bytes] | str]
+"""By storage key, in the order of writing: the contents, their chunks, or the key of the file to copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,8 +207,14 @@ def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) 
     }
     for name in ("text", "largest_gradient", "non_finite"):
         report |= describe(Reason(""), name)
-    files[request_key(job)] = msgspec.msgpack.encode(_build_request(back, source, segment))
+    files[request_key(job)] = _encode_request(back, _build_request(back, source, segment))
     return files | {report_key(source.job.id, job): json.dumps(report).encode()}
+
+
+def _encode_request(back: Backend, request: ReplayRequest) -> Iterator[bytes]:
+    """Encode a request with the fingerprints of its steps."""
+    with back.fingerprints.stream_texts(request.source, request.start, request.step) as (count, texts):
+        yield from encode_request(request, count, texts)
 
 
 def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> ReplayRequest:
@@ -227,7 +231,7 @@ def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> Rep
         segment.step,
         segment.inspects,
         job.numeric_class,
-        back.fingerprints.list_texts(job.id, segment.start, segment.step),
+        {},
         back.fingerprints.find_schema(back.storage, job.id, segment.start),
         tensors,
         nodes,

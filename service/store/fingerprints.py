@@ -5,7 +5,9 @@ housekeeping moves them to the job's storage. Rows of release 0.4.0 and earlier 
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
@@ -79,16 +81,29 @@ def discard_fingerprints(connection: Connection, job: str, after: int) -> None:
         connection.execute(sa.delete(each).where(each.c.job == job, each.c.step > after))
 
 
+def _select_texts(job: str, after: int, until: int) -> sa.Select[Any]:
+    is_pending = sa.and_(pending.c.job == table.c.job, pending.c.step == table.c.step)
+    wanted = sa.select(table.c.step, sa.func.coalesce(pending.c.text, table.c.text)).outerjoin(pending, is_pending)
+    return wanted.where(table.c.job == job, table.c.step > after, table.c.step <= until).order_by(table.c.step)
+
+
 class FingerprintStore(Repository):
     """The API's transactions, on the metrics database."""
 
     def list_texts(self, job: str, after: int, until: int, limit: int | None = None) -> dict[int, str]:
         """Return the fingerprints of the steps (after, until], without the details that are in the storage."""
-        is_pending = sa.and_(pending.c.job == table.c.job, pending.c.step == table.c.step)
-        wanted = sa.select(table.c.step, sa.func.coalesce(pending.c.text, table.c.text)).outerjoin(pending, is_pending)
-        wanted = wanted.where(table.c.job == job, table.c.step > after, table.c.step <= until)
         with reading(self._engine) as connection:
-            return {row[0]: row[1] for row in connection.execute(wanted.order_by(table.c.step).limit(limit))}
+            return {row[0]: row[1] for row in connection.execute(_select_texts(job, after, until).limit(limit))}
+
+    @contextmanager
+    def stream_texts(self, job: str, after: int, until: int) -> Iterator[tuple[int, Iterable[Sequence[Any]]]]:
+        """Yield the number of the fingerprints that `list_texts` returns, and the step and the text of each."""
+        count = sa.select(sa.func.count()).where(table.c.job == job, table.c.step > after, table.c.step <= until)
+        texts = _select_texts(job, after, until).execution_options(yield_per=STEPS_PER_FILE)
+        with reading(self._engine) as connection:
+            total = connection.execute(count).scalar_one()
+            with connection.execute(texts) as rows:
+                yield total, rows
 
     def load(self, storage: Storage, job: str, step: int) -> Fingerprint | None:
         """Return a step's fingerprint with its details."""

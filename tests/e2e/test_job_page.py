@@ -51,7 +51,7 @@ def test_the_branch_dialog_shows_the_checkpoint_before_it_submits(tabs, tmp_path
         page = tabs.open(bench.user, url)
         job = create_parent(bench)
         checkpoints = {"items": [{"number": step, "step": step, "at": utc_now().isoformat()} for step in (800, 950)]}
-        page.route("**/checkpoints?*", lambda route: route.fulfill(json=checkpoints))
+        page.route("**/checkpoints*", lambda route: route.fulfill(json=checkpoints))
         page.goto(f"{url}/jobs/{job}")
         page.get_by_role("button", name="Branch").click()
         dialog = page.locator("#branch")
@@ -74,7 +74,7 @@ def test_only_supported_model_formats_have_links(tabs, tmp_path):
         page = tabs.open(bench.user, url)
         job = create_job(bench, HuggingFace(tmp_path, lora_alpha=1), changed=["norm.weight"])
         checkpoints = {"items": [{"number": 1, "step": 4, "at": utc_now().isoformat()}]}
-        page.route("**/checkpoints?*", lambda route: route.fulfill(json=checkpoints))
+        page.route("**/checkpoints*", lambda route: route.fulfill(json=checkpoints))
         page.goto(f"{url}/jobs/{job}")
         with page.expect_download() as download:
             page.get_by_role("link", name="Hugging Face model (.zip)").click()

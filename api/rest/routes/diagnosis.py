@@ -146,6 +146,9 @@ def _write_archive(back: Backend, files: replays.Files, target: Spool) -> None:
             if isinstance(content, bytes):
                 add_stream(archive, name, [content], len(content))
                 continue
+            if not isinstance(content, str):
+                add_stream(archive, name, content, zipfile.ZIP64_LIMIT)  # its size is unknown
+                continue
             size = back.storage.size(content)
             if size is None:
                 raise StorageError(Reason.of("because", what=content, why=Reason.of("missing_piece")))
@@ -191,6 +194,8 @@ def _store_files(back: Backend, source: replays.ReplaySource, segment: replays.S
         for key, content in files.items():
             if isinstance(content, bytes):
                 back.storage.put(key, content)
+            elif not isinstance(content, str):
+                back.storage.put_stream(key, content)
     except StorageError:  # for example, retention has just deleted the checkpoint
         abandon(back.storage, job)
         back.storage.delete(report_key(source.job.id, job))

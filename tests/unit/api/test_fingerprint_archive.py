@@ -20,7 +20,7 @@ from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import end
 from workers.common.errors import StorageError
 from workers.common.storage.fingerprints import fingerprints_folder, load_details
-from workers.common.storage.replays import read_request
+from workers.common.storage.replays import read_request, request_key
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests
 from workers.common.wire.reports import Record
 
@@ -125,12 +125,14 @@ def test_an_orphan_is_purged_from_a_restored_database_that_lacks_newer_tables(tm
             assert connection.exec_driver_sql("SELECT count(*) FROM points").scalar() == 0
 
 
-def test_a_replay_gets_the_digests_and_finds_the_details(bench):
-    job = train(bench)
-    archive_fingerprints(bench.backend)
-    replay = bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 9}).json()["id"]
-    texts = read_request(bench.storage, replay).fingerprints
-    assert not any(Fingerprint.from_text(text).has_details for text in texts.values())
-    assert load_details(bench.storage, job, texts) == {step: create_fingerprint(step) for step in range(1, 10)}
-    archive = zipfile.ZipFile(io.BytesIO(bench.user.get(f"/v1/jobs/{job}/replay/inputs?step=9").content))
-    assert set(bench.storage.list(fingerprints_folder(job))) <= set(archive.namelist())
+def test_a_replay_gets_the_digests_and_finds_the_details(tmp_path, database):
+    with closing(Bench(tmp_path, database)) as bench:
+        job = train(bench)
+        archive_fingerprints(bench.backend)
+        replay = bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 290}).json()["id"]
+        texts = read_request(bench.storage, replay).fingerprints
+        assert [step for step, text in texts.items() if Fingerprint.from_text(text).has_details] == [*range(256, 291)]
+        assert load_details(bench.storage, job, texts) == {step: create_fingerprint(step) for step in range(1, 291)}
+        archive = zipfile.ZipFile(io.BytesIO(bench.user.get(f"/v1/jobs/{job}/replay/inputs?step=290").content))
+        assert set(bench.storage.list(fingerprints_folder(job))) <= set(archive.namelist())
+        assert archive.read(request_key("local")) == bench.storage.read(request_key(replay))

@@ -1,15 +1,20 @@
 """Storage of replays: the request in the replay job's folder, and the report in the folder of the replayed job."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any
 
 import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.common.storage.fingerprints import STEPS_PER_FILE
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, folder
 from workers.common.wire.fingerprints import FingerprintSchema
+
+MSGPACK_MAP_32 = b"\xdf"
 
 
 class ReplayRequest(msgspec.Struct, frozen=True):
@@ -22,6 +27,7 @@ class ReplayRequest(msgspec.Struct, frozen=True):
     """Whether to explain the last step instead of applying it."""
     numeric_class: dict[str, str]
     fingerprints: dict[int, str]
+    """Without the details that are in the storage of `source`."""
     schema: FingerprintSchema | None = msgspec.field(name="roster")
     """The one in effect at `start`."""
     tensors: dict[str, Json]
@@ -38,6 +44,17 @@ def request_key(job: str) -> str:
 def report_key(source: str, job: str) -> str:
     """Return the key of a replay job's report. It exists from the submission on."""
     return f"{folder(source)}/replays/{job}.json"
+
+
+def encode_request(request: ReplayRequest, count: int, texts: Iterable[Sequence[Any]]) -> Iterator[bytes]:
+    """Encode a request with `count` other fingerprints, each a step and a text, without holding them in memory."""
+    encode = msgspec.msgpack.encode
+    fields = msgspec.msgpack.decode(encode(request), type=dict[str, msgspec.Raw])
+    del fields["fingerprints"]  # its entries follow its header, so it must be the last field
+    yield encode(fields | {"fingerprints": msgspec.Raw(MSGPACK_MAP_32 + count.to_bytes(4, "big"))})
+    remaining = iter(texts)
+    while chunk := b"".join(encode(step) + encode(text) for step, text in islice(remaining, STEPS_PER_FILE)):
+        yield chunk
 
 
 def read_request(storage: Storage, job: str) -> ReplayRequest:
