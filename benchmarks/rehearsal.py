@@ -2,14 +2,23 @@
 
 No single machine can run that job, so each level keeps some of its dimensions and simulates the rest. All levels run
 Muster's own code on real contents.
+
+**Time.** The controller, the databases on PostgreSQL and the API take the guide's 256-rank job through 500,000 steps of
+9 s on a simulated clock, beside other teams' jobs. It meets 30 failures, node replacements, a controller failover, a
+second phase and a branch. A shorter job has 1,024 ranks. The cluster and the ranks are simulated. Their reports,
+records and manifests have the real sizes, and each tensor has one element. Most steps pass in jumps, in which one rank
+reports them instead of 16, and periodic checkpoints are entered as already deleted. The steady state is measured at
+the real rates, early and late. Ray's calls are measured separately, with a few actors that answer for 1,024 hosts.
+`muster diff` compares the long job with itself.
 """
 
 import sys
 from collections.abc import Callable
 
+from benchmarks.rehearsing import long_job
 from benchmarks.report import Report, create_parser
 
-LEVELS: dict[str, Callable[[Report], None]] = {}
+LEVELS: dict[str, Callable[[Report], None]] = {"time": long_job.measure}
 
 
 def main() -> int:
