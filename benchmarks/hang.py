@@ -1,21 +1,29 @@
 """Hang recovery time: from SIGSTOP of a rank to the next committed step, with default timeouts.
 
 An external observer polls each rank's step counter. Ranks are suspended in turn, each after the last was replaced.
+In a second job, whose steps take 9 s, one rank deadlocks while it loads a sample.
 """
 
 import os
 import random
 import signal
 import sys
+import tempfile
 import time
 from datetime import datetime
 
 from benchmarks.recovery import PACE_MS, Pages
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, Service, running
+from service.settings import ROOT
+from tests.eventually import eventually
 
 RANKS = 2
 LIMIT = 120.0
+TINY = ROOT / "tests" / "programs" / "tiny"
+SLOW_PACE_MS = 9000
+DEADLOCK_STEP = 6
+"""The zero-based step in which rank 0 loads sample 50, on which the tiny program deadlocks once."""
 
 
 def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
@@ -33,6 +41,36 @@ def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
     generations = service.client.rows(job, "generations")
     planned = [datetime.fromisoformat(row["planned_at"]).timestamp() - wall for row in generations]
     return min(seconds for seconds in planned if seconds > 0), back
+
+
+def one_deadlock(service: Service) -> tuple[float, float]:
+    """Let a rank of a slow job deadlock. Return the same times as `one_stop`."""
+    with tempfile.TemporaryDirectory() as folder:
+        job = service.submit(
+            TINY,
+            params={"fault": "deadlock", "folder": folder},
+            ranks={"initial": RANKS, "min": 1, "max": RANKS},
+            shards=RANKS,
+            shard_batch=4,
+            shuffle=False,
+            steps=100,
+            pace_ms=SLOW_PACE_MS,
+            conformance="off",
+        )
+        wait_whole(service, job)
+        pages = Pages(service, job)
+        victim, other = (row["host"] for row in pages.ranks)
+        eventually(lambda: pages.steps([victim]) == [DEADLOCK_STEP], 300)
+        began = time.perf_counter()
+        wall = time.time()
+        eventually(lambda: pages.steps([other]) > [DEADLOCK_STEP], 300)
+        back = time.perf_counter() - began
+        first, second = service.client.rows(job, "generations")[:2]
+        service.client.cancel(job)
+        service.client.wait(job, 60)
+    if first["outcome"] != "HANG":
+        raise RuntimeError(f"the deadlock ended as {first['outcome']}: {first['cause']}")
+    return datetime.fromisoformat(second["planned_at"]).timestamp() - wall, back
 
 
 def wait_whole(service: Service, job: str) -> None:
@@ -69,12 +107,15 @@ def main() -> int:
         redone = service.client.job(job)["steps_redone"]
         service.client.cancel(job)
         service.client.wait(job, 60)
+        detected, resumed = one_deadlock(service)
     back = [item[1] for item in found]
     left = median([item[0] for item in found])
     report.row(f"{RANKS} ranks, paced {PACE_MS} ms", count, left, median(back), p95(back), max(back))
+    report.row("A deadlock, steps of 9 s", 1, detected, resumed, resumed, resumed)
     report.figures["stops"] = {"left_out": left, "back": back}
     report.goal("hang recovery: median ≤ 4 s", median(back), median(back) <= 4)
     report.goal("hang recovery: p95 ≤ 6 s", p95(back), p95(back) <= 6)
+    report.goal("detection of a deadlock with steps of 9 s ≤ 90 s", detected, detected <= 90)
     report.goal("committed steps repeated: 0", redone, redone == 0)
     return report.end(chosen.check)
 
