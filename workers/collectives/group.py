@@ -17,7 +17,7 @@ from typing import NamedTuple
 from workers.collectives.background import CommunicationThread
 from workers.collectives.links import SILENCE_SECONDS, AbortSignal, is_silent
 from workers.collectives.memory import LOAN, PeerMemory, SharedMemory
-from workers.common.errors import PeerLost, ProgramError, StepAborted, WireError
+from workers.common.errors import MessageTooLarge, PeerLost, StepAborted, WireError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Plan
 
@@ -299,7 +299,7 @@ class Group:
 
     def _frame_message(self, peer: int, parcel: Outgoing) -> list[memoryview | bytes]:
         if len(parcel.header) > MAX_HEADER_BYTES:  # the peer would drop the connection, and the job would retry
-            raise ProgramError(Reason.of("message_too_large", size=len(parcel.header), most=MAX_HEADER_BYTES))
+            raise MessageTooLarge(Reason.of("message_too_large", size=len(parcel.header), most=MAX_HEADER_BYTES))
         buffers = [buffer for buffer in parcel.buffers if len(buffer)]
         payload = sum(map(len, buffers))
         flags = READS if peer in self.near else 0

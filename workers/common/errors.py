@@ -44,6 +44,10 @@ class ProgramError(WorkerError):
     """The user's program failed to import or build, or violates the program contract. It is never retried."""
 
 
+class MessageTooLarge(ProgramError):
+    """A control message between ranks exceeds the size that its receiver accepts."""
+
+
 class LossNotFinite(ProgramError):
     """The reduced loss is NaN or infinite."""
 

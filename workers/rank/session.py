@@ -12,7 +12,7 @@ from workers.collectives.group import Group
 from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.rendezvous import form_group
 from workers.common.error_text import log_error, summarize
-from workers.common.errors import RestartRequired, StepAborted, StorageError
+from workers.common.errors import MessageTooLarge, PeerLost, RestartRequired, StepAborted, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import put_result
@@ -113,7 +113,10 @@ class Session:
         if rank in transfer.senders:
             self._select_partition(find_mesh(transfer.source_plan, rank))
         with self._reshard(plan) as target, self._connected(transfer.plan, rank, listener, is_short=True) as group:
-            hand_over(self._rank_state, transfer, group, target)
+            try:
+                hand_over(self._rank_state, transfer, group, target)
+            except MessageTooLarge as error:  # the job can still change its layout through a checkpoint
+                raise PeerLost(rank, Reason.from_error(error)) from error
         confirm_device()
 
     @contextmanager

@@ -32,13 +32,16 @@ def test_the_plan_of_a_layout_change_of_the_largest_job_fits_a_frame():
     assert len(encode(plan)) <= MAX_FRAME
 
 
-@pytest.mark.parametrize("ranks", [2, MAX_RANKS])
-def test_the_headers_of_the_most_micro_batches_fit_a_message(ranks):
-    metrics = {f"metric_of_20_bytes_{index}": (0.1, 0.1) for index in range(8)}
-    record = MicroBatchRecord(MAX_RANKS - 1, 32_767, 0.1, 0.1, ids_digest(np.arange(1)), metrics, LARGEST)
-    records = (record,) * (MAX_RANKS // ranks)
-    header = Header(LARGEST, LARGEST, LARGEST, True, b"", records, LARGEST, contribution=sys.maxsize)
+@pytest.mark.parametrize(
+    ("ranks", "micro_batches", "metric_count"), [(2, MAX_RANKS, 4), (MAX_RANKS, MAX_RANKS, 4), (1024, 1024, 400)]
+)
+def test_the_records_of_a_whole_step_fit_a_message(ranks, micro_batches, metric_count):
+    """With hot standbys or pipeline stages, the headers of one message may have all records."""
     headers_per_message = distances(ranks)[-1][0]
+    metrics = {f"metric_{index:013}": (0.1, 0.1) for index in range(metric_count)}
+    record = MicroBatchRecord(MAX_RANKS - 1, 32_767, 0.1, 0.1, ids_digest(np.arange(1)), metrics, LARGEST)
+    records = (record,) * (micro_batches // headers_per_message)
+    header = Header(LARGEST, LARGEST, LARGEST, True, b"", records, LARGEST, contribution=sys.maxsize)
     assert len(encode([header] * headers_per_message)) <= MAX_HEADER_BYTES
 
 
