@@ -82,6 +82,7 @@ nav:
       - reference/exports.md
       - reference/scheduling.md
       - reference/cluster.md
+      - reference/limits.md
       - reference/cli.md
       - reference/sdk.md
       - reference/rest.md
