@@ -6,6 +6,7 @@ import struct
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from fractions import Fraction
 from functools import partial
 from types import SimpleNamespace
 
@@ -212,8 +213,9 @@ def test_a_step_is_completed_only_with_the_statistics_that_a_member_has_applied(
 
 def test_condensed_squares_have_the_same_sum_however_they_are_split():
     squares = [*draw_stats(range(1000)).squares.values()]
+    total = sum(map(Fraction, squares))
     for cut in range(0, 1000, 37):
         terms = condense_squares(squares[:cut]) + condense_squares(squares[cut:])
         assert len(terms) <= 8
-        assert math.fsum(terms) == math.fsum(squares)
+        assert sum(map(Fraction, terms)) == total
     assert condense_squares([1.0, math.inf]) == (math.inf,)

@@ -48,8 +48,8 @@ def test_only_tensors_that_differ_are_copied_in_chunks(monkeypatch):
 
 
 def test_ranks_with_equal_tensors_copy_from_the_last_holder_together():
-    first, second = b"A" * 8, b"B" * 8
-    (chunk,) = plan_chunks(find_holders([pack(a=4)] * 4), [first, second, second, first], lambda _: range(4))
+    digests = [8 * letter for letter in (b"A", b"B", b"B", b"A")]
+    (chunk,) = plan_chunks(find_holders([pack(a=4)] * 4), digests, lambda _: range(4))
     assert chunk.rounds == ({1: (0, 3), 2: (0, 3)},)
 
 
