@@ -3,6 +3,12 @@
 No single machine can run that job, so each level keeps some of its dimensions and simulates the rest. All levels run
 Muster's own code on real contents.
 
+**Real ranks.** At least 34 rank processes, and as many as fit the memory, run the fine-tuning recipe with LoRA and
+tensor-parallel degree 2, in eager mode. The model has Qwen3-30B-A3B's 48 layers of 128 experts, with a width of 8 and
+3 tokens per sample. In four steps, two ranks are killed, a new replica joins, the killed ranks' peers form another, and
+the job shrinks. The final weights must equal one rank's. A local run takes the place of the controller and the hosts,
+and the conformance check is off.
+
 **Time.** The controller, the databases on PostgreSQL and the API take the guide's 256-rank job through 500,000 steps of
 9 s on a simulated clock, beside other teams' jobs. It meets 30 failures, node replacements, a controller failover, a
 second phase and a branch. A shorter job has 1,024 ranks. The cluster and the ranks are simulated. Their reports,
@@ -15,10 +21,10 @@ the real rates, early and late. Ray's calls are measured separately, with a few 
 import sys
 from collections.abc import Callable
 
-from benchmarks.rehearsing import long_job
+from benchmarks.rehearsing import long_job, real_ranks
 from benchmarks.report import Report, create_parser
 
-LEVELS: dict[str, Callable[[Report], None]] = {"time": long_job.measure}
+LEVELS: dict[str, Callable[[Report], None]] = {"ranks": real_ranks.measure, "time": long_job.measure}
 
 
 def main() -> int:

@@ -4,6 +4,7 @@ Like a published model, it has bfloat16 weights, grouped heads and a head size t
 """
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
@@ -54,10 +55,15 @@ def write_model(folder: Path) -> Path:
     """Create a Hugging Face model folder without a tokenizer, and return it."""
     shapes = {"embed_tokens": (VOCABULARY, WIDTH), "norm": (WIDTH,)}
     shapes |= {f"layers.{layer}.{name}": shape for layer in range(LAYERS) for name, shape in LAYER_SHAPES.items()}
+    return write_weights(folder, CONFIG, {f"model.{name}.weight": shape for name, shape in shapes.items()})
+
+
+def write_weights(folder: Path, config: Mapping[str, object], shapes: Mapping[str, tuple[int, ...]]) -> Path:
+    """Create a Hugging Face model folder with random bfloat16 tensors of these names and shapes, and return it."""
     rng = np.random.RandomState(3)
-    tensors = {f"model.{name}.weight": _draw_weight(rng, shape) for name, shape in shapes.items()}
+    tensors = {name: _draw_weight(rng, shape) for name, shape in shapes.items()}
     folder.mkdir()
-    (folder / "config.json").write_text(json.dumps(CONFIG))
+    (folder / "config.json").write_text(json.dumps(config))
     with (folder / "model.safetensors").open("wb") as file:
         file.writelines(encode_safetensors(cast_weights(tensors, "bf16"), {"format": "pt"}))
     return folder

@@ -1,0 +1,176 @@
+"""The Real ranks level: rank processes fine-tune a narrow model with the tensors of Qwen3-30B-A3B.
+
+`workers.local` takes the place of the controller and the hosts.
+"""
+
+import json
+import os
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+
+from benchmarks.report import Report, median
+from workers.common.wire.reports import Result
+from workers.host.forking import ForkServers
+from workers.local import LocalRun
+from workers.tools.tiny_model import write_weights
+
+LEVEL = "real ranks"
+PROGRAM = Path(__file__).parents[1] / "programs" / "many_tensors"
+TENSOR = 2
+"""The tensor-parallel degree, and so the ranks of a replica."""
+MIN_RANKS = 34
+"""The fewest ranks that use the hierarchical all-reduce."""
+RANK_BYTES = 400 << 20
+"""The private memory of a rank with all tensors."""
+RESERVED_BYTES = 2 << 30
+VOCABULARY = 16
+WIDTH = 8
+TOKENS = 3
+STEPS = 4
+EVENTS = 1, 2, None
+"""The hosts that are killed in the first two generations. A rescale ends the third."""
+
+
+@dataclass(frozen=True)
+class Size:
+    """The ranks that train at once, and the model. Two further processes replace the first failure."""
+
+    ranks: int
+    layers: int = 48
+    experts: int = 128
+
+
+@dataclass(frozen=True)
+class Run:
+    """The result of a run, and the median costs of a rank."""
+
+    results: list[Result]
+    startup_seconds: float
+    step_seconds: float
+    private_bytes: float
+
+
+def count_fitting_ranks() -> int:
+    """Return the most ranks that fit the available memory, and at least MIN_RANKS."""
+    processes = (psutil.virtual_memory().available - RESERVED_BYTES) // RANK_BYTES
+    return max(MIN_RANKS, int(processes // TENSOR - 1) * TENSOR)
+
+
+def measure(report: Report, size: Size | None = None, servers: ForkServers | None = None) -> None:
+    """Train on many ranks through two kills and a rescale, and then on one. By default, the ranks fill the memory."""
+    size = size or Size(count_fitting_ranks())
+    with tempfile.TemporaryDirectory(prefix="muster-rehearsal-") as name:
+        folder = Path(name)
+        servers = servers or ForkServers(folder, timedelta(seconds=5))
+        spec = write_job(folder, size)
+        many = train_with_failures(spec, size.ranks, folder / "many", servers)
+        alone = train_alone(spec, folder / "alone", servers)
+
+    report.row(LEVEL, "processes, and the model's tensors", f"{size.ranks + TENSOR}, {len(list_shapes(size)):,}")
+    report.row(LEVEL, "CPU time of a rank's startup, s", many.startup_seconds)
+    report.row(LEVEL, "CPU time of a rank's step, s", many.step_seconds)
+    report.row(LEVEL, "private memory of a rank, MB", many.private_bytes / 1e6)
+    outcomes = {(result.weights_sha256, result.ledger) for result in (*many.results, *alone.results)}
+    hashes = ", ".join(sorted(weights[:12] for weights, _ in outcomes))
+    report.goal("real ranks end with one rank's hash, after two kills and a rescale", hashes, len(outcomes) == 1)
+
+
+def list_shapes(size: Size) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the model's tensors, under their names in Qwen3-MoE."""
+    layer: dict[str, tuple[int, ...]] = {f"self_attn.{name}_proj": (WIDTH, WIDTH) for name in "qkvo"}
+    layer |= {f"self_attn.{name}_norm": (WIDTH // TENSOR,) for name in "qk"}
+    layer |= {"input_layernorm": (WIDTH,), "post_attention_layernorm": (WIDTH,), "mlp.gate": (size.experts, WIDTH)}
+    for expert in range(size.experts):
+        layer |= {f"mlp.experts.{expert}.{name}_proj": (WIDTH, WIDTH) for name in ("gate", "up", "down")}
+    shapes = {f"model.layers.{index}.{name}": shape for index in range(size.layers) for name, shape in layer.items()}
+    shapes |= {"model.embed_tokens": (VOCABULARY, WIDTH), "model.norm": (WIDTH,), "lm_head": (VOCABULARY, WIDTH)}
+    return {f"{name}.weight": shape for name, shape in shapes.items()}
+
+
+def write_job(folder: Path, size: Size) -> dict[str, Any]:
+    """Write the model and the data. Return the spec of a LoRA job with one micro-batch per replica."""
+    config: dict[str, Any] = {"model_type": "qwen3_moe", "dtype": "bfloat16", "vocab_size": VOCABULARY}
+    config |= dict.fromkeys(("hidden_size", "intermediate_size", "moe_intermediate_size"), WIDTH)
+    config |= {"num_attention_heads": TENSOR, "num_key_value_heads": TENSOR, "head_dim": WIDTH // TENSOR}
+    config |= {"num_hidden_layers": size.layers, "num_experts": size.experts, "num_experts_per_tok": 2}
+    model = write_weights(folder / "model", config, list_shapes(size))
+    replicas = size.ranks // TENSOR
+    documents = np.random.default_rng(0).integers(VOCABULARY, size=(STEPS * replicas, TOKENS)).tolist()
+    data = folder / "data.jsonl"
+    data.write_text("".join(json.dumps({"input_ids": ids}) + "\n" for ids in documents))
+    params = {"model": str(model), "data": str(data), "validation": 0, "length": TOKENS, "lora": 2, "parts": TENSOR}
+    spec = {"program": "program:build", "execution": "eager", "conformance": "off", "params": params}
+    return spec | {"steps": STEPS, "shards": replicas, "shard_batch": 1, "ranks": {"max": size.ranks}}
+
+
+def train_alone(spec: dict[str, Any], scratch: Path, servers: ForkServers) -> Run:
+    """Train on one rank without failures."""
+    run = LocalRun(spec, PROGRAM, 1, scratch, servers, started=0)
+    try:
+        startup_seconds, private_bytes = start_ranks(run, 1)
+        run.send_plan(1)
+        return Run(collect_results(run, 1, [0]), startup_seconds, measure_step(run), private_bytes)
+    finally:
+        run.end()
+
+
+def train_with_failures(spec: dict[str, Any], ranks: int, scratch: Path, servers: ForkServers) -> Run:
+    """Train for one step in each of four generations, and save a checkpoint after the second step."""
+    changes = {"layout": {"tensor": TENSOR}, "checkpoint": {"every_steps": 2}}
+    spec = spec | changes | {"params": spec["params"] | {"events": EVENTS}}
+    run = LocalRun(spec, PROGRAM, ranks, scratch, servers, started=0)
+    try:
+        startup_seconds, private_bytes = start_ranks(run, ranks + TENSOR)
+        train_until_kill(run, 1, range(ranks))
+        # A new replica joins. Host 0 is left without its peer.
+        train_until_kill(run, 2, range(2, ranks + TENSOR))
+        # The peers of the killed ranks form a replica, although they have states of different steps.
+        staying = range(4, ranks + TENSOR)
+        run.send_plan(3, [*staying, 0, 3])
+        run.wait_all(("training",), 3, [*staying, 0, 3])
+        run.send_plan(4, staying, leaving=[0, 3])
+        return Run(collect_results(run, 4, staying), startup_seconds, measure_step(run), private_bytes)
+    finally:
+        run.end()
+
+
+def start_ranks(run: LocalRun, count: int) -> tuple[float, float]:
+    """Start one rank per core at a time, while memory is left. Return a rank's CPU seconds and private bytes."""
+    while len(run.ranks) < count:
+        if psutil.virtual_memory().available < RESERVED_BYTES // 2:
+            raise MemoryError(f"only {len(run.ranks)} of {count} ranks fit this machine's memory")
+        for _ in range(min(os.cpu_count() or 1, count - len(run.ranks))):
+            run.add()
+        run.wait_all(("ready",))
+    processes = [psutil.Process(rank.report.pid) for rank in run.ranks]
+    seconds = median([sum(process.cpu_times()[:2]) for process in processes])
+    return seconds, median([process.memory_full_info().uss for process in processes])
+
+
+def train_until_kill(run: LocalRun, generation: int, hosts: Sequence[int]) -> None:
+    """Start a generation, and wait until all survivors have noticed the kill that ends it."""
+    victim = EVENTS[generation - 1]
+    run.send_plan(generation, hosts)
+    run.wait_all(("parked",), generation, [host for host in hosts if host != victim])
+    reports = [run.ranks[host].report for host in hosts]
+    if all(report.state == "parked" for report in reports):
+        raise RuntimeError(f"generation {generation} has ended before its kill: {[each.lost for each in reports]}")
+
+
+def collect_results(run: LocalRun, generation: int, hosts: Sequence[int]) -> list[Result]:
+    """Wait for the results of the last generation. Raises RuntimeError if it has lost a member."""
+    if run.wait_all(("finished", "parked"), generation, hosts) == "parked":
+        raise RuntimeError(f"the last generation has failed: {[run.ranks[host].report.lost for host in hosts]}")
+    return [result for host in hosts if (result := run.ranks[host].report.result) is not None]
+
+
+def measure_step(run: LocalRun) -> float:
+    """Return the median CPU seconds of a rank's step."""
+    return median([record.value for rank in run.ranks for record in rank.records if record.name == "cpu_seconds"])
