@@ -3,6 +3,7 @@
 It is computed from the sampler alone, independently of ranks, datasets and logs.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
@@ -20,8 +21,11 @@ def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[i
     if steps * sampling.shards > MAX_MICRO_BATCHES:
         return None
     ledger = EMPTY
-    pairs = tuple((step, restore_step) for step, restore_step in dropped)
-    for begin in range(0, steps, STEPS_PER_CHUNK):
+    by_chunk = defaultdict(list)  # so that a new bad step neither invalidates nor duplicates the earlier chunks
+    for step, restore_step in dropped:
+        by_chunk[(step - 1) // STEPS_PER_CHUNK].append((step, restore_step))
+    for chunk, begin in enumerate(range(0, steps, STEPS_PER_CHUNK)):
+        pairs = tuple(by_chunk[chunk])
         ledger = _extend_ledger(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
     return ledger.hex()
 
