@@ -1,4 +1,4 @@
-"""A rank's memory does not grow with the number of steps."""
+"""A rank's memory does not grow with the number of steps or generations."""
 
 import subprocess
 import sys
@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from service.settings import ROOT
-from tests.numerics.runs import SPREAD, train_wrapped
+from tests.numerics.runs import SPREAD, WRAPPED, train_wrapped
+from tests.numerics.test_regroup import TINY, crew
 
 pytestmark = [pytest.mark.mindspore]
 endurance = pytest.mark.endurance
@@ -32,8 +33,24 @@ def test_memory_is_flat(tmp_path, execution, steps, layout):
     every = steps // 10
     spec = {"execution": execution, "layout": layout, "shards": ranks, "epochs": None, "steps": steps}
     train_wrapped(SPREAD, ranks, tmp_path, wrap={"record_memory": every}, checkpoint={"every_steps": every}, **spec)
+    assert_flat(tmp_path, ranks)
+
+
+def test_regroups_leak_no_memory_or_files(tmp_path):
+    generations = 40
+    params = {"path": str(TINY / "program.py"), "record_memory": generations // 10, "awaits_plans": True}
+    params |= {"width": 8192, "learning_rate": 0.001}  # for shared memory
+    spec = {"execution": "eager", "epochs": None, "steps": generations, "pace_ms": 0, "params": params}
+    with crew(tmp_path, 2, 0, WRAPPED, **spec) as made:
+        while made.generation < generations:
+            made.go(made.members)
+        made.result()
+    assert_flat(tmp_path, 2)
+
+
+def assert_flat(folder, ranks):
     for rank in range(ranks):
-        samples = np.loadtxt(tmp_path / f"rank-{rank}" / "memory.txt", dtype=np.int64)
+        samples = np.loadtxt(folder / f"rank-{rank}" / "memory.txt", dtype=np.int64)
         assert len(samples) == 10
         # The first samples include warmup. The minimum ignores a checkpoint in progress.
         rss, allocations, files = samples[-2:].min(axis=0) - samples[2:4].min(axis=0)

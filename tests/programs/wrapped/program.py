@@ -145,13 +145,32 @@ def record_memory(every):
     Step.apply = record_and_apply
 
 
-def build(ctx):
+def await_plans():
+    """Begin each step but the last only once a newer plan has arrived, so that each generation has one step."""
+    from workers.rank.hooks import PROGRAM_HOOKS, Hook
+
+    class PlanGate(Hook):
+        def before_step(self):
+            if self._rank_state.state.step + 1 < self._rank_state.steps_total:
+                self._rank_state.channel.wait_plan(self._generation.plan.generation)
+
+    PROGRAM_HOOKS.append(PlanGate)
+
+
+def add_checks(ctx):
+    """Install the hooks that observe or pace the rank, and do not change its results."""
+    if ctx.params.get("awaits_plans"):
+        await_plans()
     if ctx.params.get("checks_release"):
         from tests.released_generations import require_released_generations
 
         require_released_generations()
     if ctx.params.get("record_memory"):
         record_memory(ctx.params["record_memory"])
+
+
+def build(ctx):
+    add_checks(ctx)
     if ctx.params.get("bucket"):
         watch_buckets(ctx.params["bucket"])
     if ctx.params.get("chained"):
