@@ -35,6 +35,7 @@ from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.model import Model
 from workers.compute.engine.network import Network
 from workers.compute.internals.autograd import check_autograd
+from workers.compute.internals.cells import sharing_load_operator
 from workers.compute.internals.memory_pool import enlarge_pool_blocks
 from workers.compute.loading.initialization import InitialWeights
 from workers.compute.loading.recomputing import find_recomputed
@@ -85,7 +86,8 @@ class BlockProgram:
         self.optimizers = OptimizerSharder(program, unsharded)
         for name, item in store.parameters.items():
             set_trained(item, name in self.optimizers.trained)
-        self._select_half_storage(self._initial)
+        with sharing_load_operator():  # each storage is a parameter
+            self._select_half_storage(self._initial)
         store.stacks = list_frozen_stacks(structure.cells)
 
     def trace(self, arrays: Sequence[Array]) -> None:

@@ -50,12 +50,14 @@ def select_half_storage(
 ) -> Iterator[HalfStorage]:
     """Yield the frozen parameters that the program has marked, and that can stay in the type of their file."""
     owners = [(item, cell) for cell in structure.cells for item in get_own_parameters(cell).values()]
-    read_in_float32 = {id(item) for item, cell in owners if is_cpu_target() or not takes_half_weights(cell)}
+    is_on_cpu = is_cpu_target()
+    half_types = list_half_types()
+    read_in_float32 = {id(item) for item, cell in owners if is_on_cpu or not takes_half_weights(cell)}
     read_outside_calls = _find_read_outside_calls(structure)
     for key, item in {id(item): item for item, _ in owners if wants_half_storage(item)}.items():
         stored_type = get_file_dtype(item)
         read_type = "float32" if key in read_in_float32 else TYPE_NAMES[compute]
-        is_storable = stored_type in list_half_types() and item.dtype == ms.float32 and not needs_gradient(item)
+        is_storable = stored_type in half_types and item.dtype == ms.float32 and not needs_gradient(item)
         is_readable = read_type == stored_type or key not in read_outside_calls
         if is_storable and is_readable:
             yield HalfStorage(item.name, stored_type, read_type)

@@ -2,9 +2,12 @@
 
 import dis
 import functools
+from contextlib import AbstractContextManager
 from typing import Any
+from unittest.mock import patch
 
 from mindspore import Parameter, nn, ops
+from mindspore.ops.operations import other_ops
 
 CONTENTS = ("_params", "_cells", "_buffers", "_params_list", "_primitives")
 HOOKS = ("_lazy_forward_pre_hook", "_lazy_forward_hook", "_lazy_backward_pre_hook", "_lazy_backward_hook")
@@ -20,6 +23,11 @@ def get_children(cell: nn.Cell) -> dict[str, nn.Cell]:
 def get_own_parameters(cell: nn.Cell) -> dict[str, Parameter]:
     """Return the table of the parameters that the cell itself registers. A value may be None."""
     return cell._params  # type: ignore[no-any-return]
+
+
+def sharing_load_operator() -> AbstractContextManager[Any]:
+    """Give new parameters one `Load` operator. Creating one for each takes as long as the rest of the parameter."""
+    return patch.object(other_ops, "Load", functools.cache(other_ops.Load))
 
 
 def get_buffers(cell: nn.Cell) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from mindspore.common.initializer import Initializer
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.internals.cells import sharing_load_operator
 from workers.numerics.state import Array
 
 Method = Callable[..., Any]
@@ -62,7 +63,7 @@ def is_deferred(value: Any) -> bool:
 @contextmanager
 def defer_initialization() -> Iterator[None]:
     """Create parameters without allocating them. Raises ProgramError if an operator needs a deferred one."""
-    with ExitStack() as stack:
+    with sharing_load_operator(), ExitStack() as stack:
         for owner, name, replacement in list(_list_patches()):
             stack.enter_context(patch.object(owner, name, replacement))
         try:

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import cache
 from typing import Any
 from unittest.mock import patch
 
 from mindspore import Parameter, nn
 from mindspore.nn.optim.optimizer import _ConvertToCell, _IteratorLearningRate
-from mindspore.ops.operations import other_ops
+
+from workers.compute.internals.cells import sharing_load_operator
 
 
 def is_rate_list(rate: Any) -> bool:
@@ -35,6 +35,6 @@ def creating_state_with(create: Callable[..., Parameter], clone: Callable[..., P
     """Replace `Parameter.__new__` and `Parameter.clone`, and keep optimizers from initializing the results."""
     with (
         patch.multiple(Parameter, create=True, __new__=staticmethod(create), clone=clone, init_param=False),
-        patch.object(other_ops, "Load", cache(other_ops.Load)),  # creating one for each parameter is slow
+        sharing_load_operator(),
     ):
         yield
