@@ -12,7 +12,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from workers.collectives.background import CommunicationThread
 from workers.collectives.links import SILENCE_SECONDS, AbortSignal, is_silent
@@ -75,11 +75,21 @@ class PendingSend:
                 sent = sock.sendmsg(pieces[:MAX_VECTORS])
             except BlockingIOError:
                 return False
-            while pieces and sent >= len(pieces[0]):
-                sent -= len(pieces.pop(0))
-            if sent:
-                pieces[0] = memoryview(pieces[0])[sent:]
+            _drop_bytes(pieces, sent)
         return True
+
+
+def _drop_bytes(pieces: list[Any], count: int) -> None:
+    """Remove the first `count` bytes. The list is shifted only once, because a state copy has a piece per tensor."""
+    done = 0
+    for piece in pieces:
+        if count < len(piece):
+            break
+        count -= len(piece)
+        done += 1
+    del pieces[:done]
+    if count:
+        pieces[0] = memoryview(pieces[0])[count:]
 
 
 class PendingReceive:
@@ -111,10 +121,7 @@ class PendingReceive:
                 return False
             if taken == 0:
                 raise ConnectionResetError(Reason.of("closed_connection"))
-            while pieces and taken >= len(pieces[0]):
-                taken -= len(pieces.pop(0))
-            if taken:
-                pieces[0] = memoryview(pieces[0])[taken:]
+            _drop_bytes(pieces, taken)
             if not pieces and self._frame is not None:
                 self._open(self._frame)
         return True
