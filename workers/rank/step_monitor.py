@@ -116,7 +116,8 @@ class StepMonitor:
         assert self._reading is not None, "the step has been checked"
         previous = self.history
         self.history = add_step(previous, self.policy, self._reading, self.anomaly)
-        if self.history == previous:
+        is_applied = self.anomaly is None and self.history.overflowed == previous.overflowed
+        if is_applied:  # counting would scan all earlier bad steps
             return {}
         before = previous.count_steps(self._reading.step - 1).metrics
         after = self.history.count_steps(self._reading.step).metrics
