@@ -79,8 +79,6 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
 @pytest.mark.parametrize(
     ("release", "parts"),
     [
-        pytest.param("6bc8056", CONTROLLER, marks=pytest.mark.endurance, id="6bc8056"),
-        pytest.param("f36d8d5", CONTROLLER, marks=pytest.mark.endurance, id="f36d8d5"),
         pytest.param(RELEASE_0_2, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_2),
         pytest.param(RELEASE_0_3, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_3),
         pytest.param(LATEST, ["controller", "node"], marks=pytest.mark.release, id=LATEST),
@@ -92,7 +90,6 @@ def test_training_continues_through_a_controller_upgrade(
 ) -> None:
     """The old ranks train on until both the controller and the node are upgraded. The job then moves."""
     old = extract_release(release, tmp_path)
-    # The Ray of early releases contacts external addresses.
     alone = ["unshare", "-n", "sh", "-c", 'ip link set lo up; exec "$0" "$@"']
     argv = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty(), *parts]
     done = subprocess.run([*alone, *argv], cwd=ROOT, check=False, capture_output=True, text=True)

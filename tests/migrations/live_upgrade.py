@@ -2,7 +2,8 @@
 
 Usage: `live_upgrade OLD FOLDER DATABASE PART...`. OLD is the tree of an earlier release, whose Ray keeps running. Each
 PART is upgraded in turn, after which the job loses a rank: `controller`, with the API, or the `node`, in place.
-Run it with only a loopback interface, because Ray contacts external addresses in early releases.
+Run it in a network namespace, because its ports are fixed. The Ray of releases before 0.2.0 contacts external
+addresses, so OLD must not be one of them.
 """
 
 import json
@@ -29,10 +30,7 @@ SERVE = """
 import os, sys
 from pathlib import Path
 from service.settings import load_settings
-try:
-    from service.install.commands import service_environment
-except ImportError:  # as releases up to f36d8d5 have it
-    from service.supervisor import service_environment
+from service.install.commands import service_environment
 home = Path(os.environ["MUSTER_HOME"])
 words = [sys.executable, "-m", "service", sys.argv[1], "--home", str(home)]
 os.execve(sys.executable, words, service_environment(load_settings(home)))
@@ -54,8 +52,10 @@ def running(tree: Path, home: Path, *words: str) -> Iterator[None]:
         place.mkdir(exist_ok=True)
         command = [*HIDE, str(tree), str(place), *command]
     with (home.parent / f"{place.name}-{words[-1]}.log").open("wb") as log:
+        # Python would import the packages in the working directory before those of the tree.
+        environment = build_environment(place, home)
         process = subprocess.Popen(
-            command, env=build_environment(place, home), stdout=log, stderr=log, start_new_session=True
+            command, cwd=home.parent, env=environment, stdout=log, stderr=log, start_new_session=True
         )
     try:
         yield
