@@ -45,6 +45,18 @@ def test_an_operator_changes_the_layout_on_the_jobs_page(tabs, tmp_path):
         assert (wished["tensor"], wished["stages"]) == (2, 2)
 
 
+def test_the_ranks_of_a_large_job_share_one_lane_of_the_timeline(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url)
+        job = bench.submit().json()["id"]
+        stores = bench.lead()
+        known = stores.jobs.load(job)
+        started = replace(known.snapshot.job, phase=Phase.RUNNING, generation=1)
+        stores.jobs.commit(known, Decision(started, live(hosts=tuple(range(1024)), from_step=0), ()), utc_now())
+        page.goto(f"{url}/jobs/{job}")
+        expect(page.locator("#timeline rect")).to_have_text([re.compile("1024 ranks")])
+
+
 def test_the_branch_dialog_shows_the_checkpoint_before_it_submits(tabs, tmp_path, monkeypatch):
     monkeypatch.setattr("api.rest.routes.finetune.run_isolated", lambda *_: Report())  # the sources do not exist
     with tabs.serve(tmp_path) as (bench, url):
