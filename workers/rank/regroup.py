@@ -4,7 +4,7 @@ From the headers exchanged in each step, all ranks derive the same step at which
 headers of the next one, they derive which ranks hold the latest state and which must copy it.
 """
 
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from workers.common.errors import DivergenceError
@@ -108,22 +108,21 @@ def find_start(headers: Sequence[Header], dp_group: Sequence[int] | None = None)
     return Start(step, tuple(holders), behind)
 
 
-def plan_copy_rounds(start: Start, peers: Callable[[int], Container[int]]) -> Iterator[Mapping[int, tuple[int, ...]]]:
+def plan_copy_rounds(start: Start, peers: Callable[[int], Iterable[int]]) -> Iterator[Mapping[int, tuple[int, ...]]]:
     """Yield the rounds of the state copy, each mapping a receiver to all its up-to-date peers.
 
     `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.
     """
-    holders = start.sources
+    holders = set(start.sources)
     behind = start.receivers
     while behind:
         copy_round = {}
         for rank in behind:
-            connected = peers(rank)
-            senders = tuple(holder for holder in holders if holder in connected)
+            senders = tuple(sorted(holders.intersection(peers(rank))))
             if senders:
                 copy_round[rank] = senders
         if not copy_round:
             raise DivergenceError(Reason.of("refused_part_far", rank=behind[0], step=start.step))
         yield copy_round
-        holders = tuple(sorted((*holders, *copy_round)))
+        holders.update(copy_round)
         behind = tuple(rank for rank in behind if rank not in copy_round)
