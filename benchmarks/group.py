@@ -28,15 +28,12 @@ def _member(rank: int, body: Body, args: tuple[Any, ...], channel: Connection, h
     group.close()
 
 
-def run_group(
-    count: int, micro_batch_count: int, body: Body, *args: Any, is_apart: bool = False, is_light: bool = False
-) -> list[Any]:
+def run_group(count: int, micro_batch_count: int, body: Body, *args: Any, is_apart: bool = False) -> list[Any]:
     """Run `body(group, plan, *args)` on `count` ranks and return the results in rank order.
 
-    `is_apart` simulates separate nodes: each rank has its own address and no shared memory. `is_light` forks instead of
-    spawning, so that hundreds of ranks fit in memory.
+    `is_apart` simulates separate nodes: each rank has its own address and no shared memory.
     """
-    context = multiprocessing.get_context("fork" if is_light else "spawn")
+    context = multiprocessing.get_context("spawn")
     channels = []
     processes = []
     for rank in range(count):
