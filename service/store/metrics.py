@@ -131,7 +131,8 @@ def _list_points(
     if limit is not None:
         last = _find_page_end(connection, job, names, span, limit)
     unpacked = select_unpacked(job, names, first, last).order_by(points.c.step, points.c.name).limit(limit)
-    rows = [*map(dict, connection.execute(unpacked).mappings()), *read_packed_rows(connection, job, names, first, last)]
+    rows: Rows = [dict(row) for row in connection.execute(unpacked).mappings()]
+    rows += read_packed_rows(connection, job, names, first, last)
     rows.sort(key=itemgetter("step", "name"))
     return [row | {"value": math.nan} if row["value"] is None else row for row in rows[:limit]]
 
@@ -181,7 +182,7 @@ def _list_buckets(connection: Connection, job: str, names: Sequence[str], span: 
         summaries.append(inner.where(blocks.c.number > low, blocks.c.number < high))
     unpacked = [_select_points_as_blocks(job, names, *each) for each in raw_spans]
     sums = _select_sums(job, sa.union_all(*summaries, *unpacked).subquery(), begin, width)
-    parts = [dict(row) for row in connection.execute(sums).mappings()]
+    parts: Rows = [dict(row) for row in connection.execute(sums).mappings()]
     for each in raw_spans:
         for name, packed in read_packed(connection, job, names, *each):
             parts += summarize_packed(name, packed, begin, width)

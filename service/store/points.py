@@ -39,8 +39,8 @@ Block = tuple[str, int]
 
 def read_points(connection: Connection, job: str, names: Collection[str], first: int, last: int) -> Rows:
     """Return the points of these steps in any order, as {name, step, value, generation, at}. NaN is None."""
-    unpacked = connection.execute(select_unpacked(job, names, first, last)).mappings()
-    return [*map(dict, unpacked), *read_packed_rows(connection, job, names, first, last)]
+    rows: Rows = [dict(row) for row in connection.execute(select_unpacked(job, names, first, last)).mappings()]
+    return rows + read_packed_rows(connection, job, names, first, last)
 
 
 def select_unpacked(job: str, names: Collection[str], first: int, last: int) -> sa.Select[Any]:
