@@ -176,7 +176,9 @@ def record_host_usage(connection: Connection, job: Job, hosts: Iterable[Host], n
 
 
 def _load_launch_time(connection: Connection, job: str, host: int) -> datetime | None:
-    return connection.scalar(sa.select(LAUNCHED_AT).where(t.hosts.c.job == job, t.hosts.c.number == host))
+    wanted = sa.select(LAUNCHED_AT).where(t.hosts.c.job == job, t.hosts.c.number == host)
+    launched_at: datetime | None = connection.scalar(wanted)
+    return launched_at
 
 
 def _record_intervals(connection: Connection, job: Job, starts: Mapping[int, float], ended: float) -> None:

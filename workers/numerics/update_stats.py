@@ -183,7 +183,8 @@ def _sum_segments(values: NDArray[np.uint64], bounds: Indices) -> NDArray[np.uin
     """Return the sums between consecutive bounds, modulo 2**64. Unlike `reduceat`, this allows empty segments."""
     totals = np.zeros(len(values) + 1, np.uint64)
     np.cumsum(values, out=totals[1:])
-    return totals[bounds[1:]] - totals[bounds[:-1]]
+    sums: NDArray[np.uint64] = totals[bounds[1:]] - totals[bounds[:-1]]
+    return sums
 
 
 def _sum_in_tree_order(squares: NDArray[np.float64]) -> float:

@@ -224,7 +224,8 @@ def _is_own_checkpoint(entry: Entry | None, job: str) -> bool:
     """Check a summary again: the storage gateway has validated the whole manifest, where a later key overrides it."""
     if not isinstance(entry, Checkpoint):
         return False
-    are_counts = all(isinstance(value, int) and 0 <= value < 1 << 31 for value in (entry.step, entry.generation))
+    parsed: tuple[object, ...] = entry.step, entry.generation
+    are_counts = all(isinstance(value, int) and 0 <= value < 1 << 31 for value in parsed)
     return are_counts and entry.manifest.get("job") == job and isinstance(entry.manifest.get("head"), dict)
 
 
