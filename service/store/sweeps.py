@@ -265,7 +265,8 @@ class SweepStore(Repository):
         if held_step is None:
             best = rows[0]["result"].get("best")
             return int(best["step"]) if best else None
-        found = self._read_last_point(job, "best_step", held_step)
+        with reading(self._bulk) as connection:
+            found = find_last_value(connection, job, "best_step", held_step)
         return None if found is None else int(found)
 
     def _score_run(self, run: Run, metric: str, held_step: int | None, best_step: int | None) -> Run:
