@@ -18,9 +18,9 @@ def parse_release(release: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", release)[:3]))
 
 
-def mark_release(digest: str) -> str:
-    """Return a probe digest that a controller of 0.4.0 or earlier finds different from that of any other release."""
-    return f"{digest}{PROBE_MARK}{RELEASE}"
+def mark_release(probe: dict[str, str]) -> dict[str, str]:
+    """Return probe digests that a controller of 0.4.0 or earlier finds different from those of any other release."""
+    return {name: f"{digest}{PROBE_MARK}{RELEASE}" for name, digest in probe.items()}
 
 
 def unmark_release(digest: str) -> str:

@@ -122,7 +122,7 @@ def run(channel: HostChannel, work: Work) -> None:
         with STARTUP.track("checking"):
             digests = mark_step_rules(prepared.probe(page), work, has_scaler=prepared.step.model.scaler is not None)
     if not work.separates_releases:  # that controller then rejects a rank of another release at no cost to the job
-        digests["sample_ids"] = mark_release(digests["sample_ids"])
+        digests = mark_release(digests)
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
         digests = {f"{name} of seat {work.mesh_position}": digest for name, digest in digests.items()}
     watch.lap("probe")

@@ -41,7 +41,7 @@ def test_a_script_moves_only_if_all_of_its_ranks_fit(upgraded_cpus, moves):
 
 
 def test_the_mark_for_an_earlier_controller_does_not_refuse_later_ranks():
-    started = replace(job(Phase.RUNNING), probe={"sample_ids": mark_release("a")})
+    started = replace(job(Phase.RUNNING), probe=mark_release({"sample_ids": "a"}))
     assert started.probe["sample_ids"] != "a"
     assert find_numeric_mismatch(started, report(1, probe={"sample_ids": "a"}).report.rank) is None
     assert kind_of(find_numeric_mismatch(started, report(1, probe={"sample_ids": "b"}).report.rank)) == "probe_differs"
