@@ -54,7 +54,7 @@ class Size:
 
 
 LONG = Size(256, 500_000, 30)
-WIDE = Size(1024, 800, 2, overrides=("checkpoint.keep_at=[300]", "checkpoint.keep=2"))
+WIDE = Size(1024, 900, 2, overrides=("checkpoint.keep_at=[300]", "checkpoint.keep=2"))
 
 
 @dataclass(frozen=True, slots=True)

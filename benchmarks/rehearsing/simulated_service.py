@@ -88,7 +88,7 @@ class SimulatedService:
 
     def list_hosts(self) -> list[HostName]:
         """Return the job's hosts whose processes exist."""
-        return sorted(name for name in self.world.of.get(self.job, ()) if self.world.hosts[name].has_tree)
+        return [name for name, host in self.world.hosts.items() if name.job == self.job and host.has_tree]
 
     def tick(self, duration: timedelta = SECOND) -> None:
         """Let time pass, and then run the controller until it would wait."""
@@ -138,6 +138,7 @@ class SimulatedService:
         wanted = wanted.where(t.generations.c.job == self.job, t.generations.c.state != "ENDED")
 
         def is_training() -> bool:
+            assert self.job not in self.world.trainings or self.training.step < self.training.job.steps, "it has ended"
             with reading(self.bench.engine) as connection:
                 rows = connection.execute(wanted).all()
             if [(row.state, len(row.hosts)) for row in rows] != [("LIVE", ranks)]:
