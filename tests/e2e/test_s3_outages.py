@@ -7,6 +7,7 @@ import pytest
 
 from api.client import Client, of_script
 from service.settings import load_settings
+from tests.checkpoint_files import why_broken
 from tests.e2e.jobs import held, undisturbed, wait_ranks, wait_step
 from tests.e2e.test_scripts import OFTEN, SCRIPTS, lines, run, strike_last
 from tests.eventually import eventually
@@ -15,7 +16,6 @@ from tests.s3_server import FaultProxy, run_seaweedfs
 from tests.service_fixture import TINY, Muster, cli
 from workers.common.storage.backends import open_storage
 from workers.common.storage.lineage import Checkpoint, read_lineage
-from workers.common.storage.verifying import why_broken
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
 OUTAGE_SECONDS = 120

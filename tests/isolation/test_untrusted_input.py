@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.checkpoint_files import why_broken
 from workers.common.errors import CorruptFile, StorageRefused, WireError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason, error_code, identify
@@ -21,7 +22,6 @@ from workers.common.storage import lineage
 from workers.common.storage.backends import open_storage
 from workers.common.storage.gateway import GatewayRequest, send_chunks, shorten_address
 from workers.common.storage.schemas import check_object
-from workers.common.storage.verifying import why_broken
 from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.fingerprints import Fingerprint

@@ -9,11 +9,11 @@ import pytest
 
 from api.responses import Part
 from service.store.engine import migrate, open_engine
+from tests.checkpoint_files import why_broken
 from tests.databases import FILES
 from tests.migrations.kept import PAUSED, RELEASES, bring
 from tests.unit.api.bench import Bench
 from workers.common.storage.lineage import Broken, Checkpoint, read_lineage
-from workers.common.storage.verifying import why_broken
 
 pytestmark = [pytest.mark.release]
 PARTS = {*get_args(Part), "replays", "drills", "profiles"} - {"layouts"}

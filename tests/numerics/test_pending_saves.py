@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from service.settings import ROOT
+from tests.checkpoint_files import why_broken
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import has_code
@@ -20,7 +21,7 @@ from workers.common.local_spec import read_spec
 from workers.common.storage.completions import list_completions
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import COMPLETIONS, Checkpoint, read_lineage, seal, select_valid_checkpoints
-from workers.common.storage.verifying import find, why_broken
+from workers.common.storage.verifying import find
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
 from workers.local import LocalRun

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.checkpoint_files import why_broken
 from tests.eventually import eventually
 from tests.messages import pattern
 from workers.common.errors import ProgramError, RestoreError, StorageError
@@ -31,7 +32,7 @@ from workers.common.storage.lineage import (
     select_valid_checkpoints,
 )
 from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find, why_broken
+from workers.common.storage.verifying import find
 
 JOB = "j1"
 

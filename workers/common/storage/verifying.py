@@ -80,15 +80,6 @@ def is_unverified(piece: Json) -> bool:
     return not piece.get("verified")
 
 
-def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
-    """Read all files of a checkpoint, and return why it does not verify, or None if it does."""
-    try:
-        verify_files(storage, checkpoint, lambda piece: True)
-    except CorruptFile as error:
-        return Reason.from_error(error)
-    return None
-
-
 def find_best_step(storage: Storage, job: str) -> int | None:
     """Return the step of the job's best checkpoint, or None if it keeps none."""
     # The best step never decreases, and a late writer may have published an older one last.
