@@ -87,7 +87,7 @@ class StepMonitor:
 
     def check(self, step: int, stats: UpdateStats, model: "Model") -> Anomaly | None:
         """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
-        model.set_min_scale(self._records)
+        model.set_min_scale(record.weight for record in self._records)
         norm = math.nan if stats.squares is None else compute_norm(stats.squares, model.loss_scale)
         has_finite_gradients = stats.is_finite and (model.scaler is None or not stats.overflows)
         self._reading = StepReading(

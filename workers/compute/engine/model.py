@@ -1,6 +1,6 @@
 """A rank's share of the model in any execution mode: its parameters, gradient buffers, loss scale and optimizer."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -9,7 +9,6 @@ from mindspore import Parameter, Tensor
 from workers import get_package_name
 from workers.collectives.tied import TiedWeight
 from workers.common.messages.reason import Reason
-from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Precision
 from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale, make_scaling
@@ -151,10 +150,10 @@ class Model:
         """Return what `loss_scale` is divided by during the backward pass of a micro-batch with this loss weight."""
         return find_divisor(weight) if self.scales_mean else 1.0
 
-    def set_min_scale(self, records: Sequence[MicroBatchRecord]) -> None:
-        """Set how far a dynamic scale may fall in the step with these micro-batches."""
+    def set_min_scale(self, loss_weights: Iterable[float]) -> None:
+        """Set how far a dynamic scale may fall in the step whose micro-batches have these loss weights."""
         if self.scaler is not None:
-            self._min_scale = find_min_scale(max(record.weight for record in records))
+            self._min_scale = find_min_scale(float(max(loss_weights)))
 
     def may_overflow(self) -> bool:
         """Return whether a non-finite loss can still be handled by lowering the loss scale."""
