@@ -39,7 +39,7 @@ from workers.common.local_spec import (
 from workers.common.messages.reason import Reason, kind_of, parts_of
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
+from workers.common.storage.lineage import Checkpoint, read_summaries, retire, select_kept
 from workers.common.storage.retrying import locate_client
 from workers.common.storage.verifying import find, find_best_step
 from workers.common.wire.frames import read_frame, send_frame, unpack
@@ -218,7 +218,7 @@ class LocalRun:
             return
         storage = FolderStorage(self.scratch / "storage")
         try:
-            saved = [entry for entry in read_lineage(storage, "local") if isinstance(entry, Checkpoint)]
+            saved = [entry for entry in read_summaries(storage, "local") if isinstance(entry, Checkpoint)]
             policy = self.spec.checkpoint
             needed = select_kept(saved, {saved[-1].number}, policy.keep_every, policy.keep_at)
             for entry in saved[: -policy.keep]:

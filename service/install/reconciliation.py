@@ -27,6 +27,7 @@ from workers.common.storage.lineage import (
     checkpoint_folders,
     folder,
     read_lineage,
+    read_summaries,
     retired_key,
     select_valid_checkpoints,
 )
@@ -174,7 +175,7 @@ def catch_up(store: ReferenceStore, storage: Storage, now: datetime) -> None:
     for job, retired in zip(jobs, map_ahead(partial(_list_retired, storage), jobs, CONCURRENT_JOBS), strict=True):
         if retired:
             store.forget_checkpoints(job.id, retired)
-        if not job.phase.is_terminal and (entries := read_lineage(storage, job.id)):
+        if not job.phase.is_terminal and (entries := read_summaries(storage, job.id)):
             checkpoints = [item for item in select_valid_checkpoints(entries) if isinstance(item, Checkpoint)]
             store.add_checkpoints(job.id, checkpoints, now)
             newest = max((item.generation for item in entries if not isinstance(item, Broken)), default=0)

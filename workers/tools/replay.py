@@ -14,7 +14,7 @@ import msgspec
 from workers.common.jobfolder.bundle import unpack
 from workers.common.local_spec import LocalFailed, assign_device, read_secrets, validate, work_of
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Json, read_lineage
+from workers.common.storage.lineage import Json, read_summaries
 from workers.common.storage.replays import list_reports
 from workers.common.wire import frames
 from workers.common.wire.protocol import Member, Plan, Restore, Work, encode
@@ -46,7 +46,7 @@ def replay_archive(archive: Path, on_report: Told, *, debugs: bool) -> Json:
     # The rank exits when its channel closes. Its output must not mix with a JSON report.
     with subprocess.Popen(command, cwd=scratch, env=env, pass_fds=[rank_end.fileno()], stdout=sys.stderr), host_end:
         rank_end.close()
-        report = _drive(host_end, work, len(read_lineage(storage, work.job)) + 1, on_report)
+        report = _drive(host_end, work, len(read_summaries(storage, work.job)) + 1, on_report)
     if report.result is None:
         raise LocalFailed(report.failure.summary if report.failure else "the rank ended without a result")
     return list_reports(storage, str(spec.replay_of))[0]
