@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.service import Service
 from service.settings import load_settings
-from workers.common.wire.activity import read_activity
+from workers.common.wire.activity import read_page
 from workers.host.process import folder_of
 from workers.isolation.sandbox import find_sandbox
 
@@ -27,7 +27,7 @@ def newest_page(page: Path) -> Path:
     """Return the activity page of a host's most advanced rank process, given that of its first one."""
     # This runs in every poll, on the ranks' cores, so it avoids the cost of `glob`.
     standbys = [page.parent / name / page.name for name in os.listdir(page.parent) if name.startswith("standby-")]
-    return max([page, *standbys], key=lambda each: read_activity(each)[1]) if standbys else page
+    return max([page, *standbys], key=lambda each: read_page(each)[1]) if standbys else page
 
 
 class Watch:
@@ -50,7 +50,7 @@ class Watch:
     def _run(self) -> None:
         newest = -1
         while not self._is_over.is_set():
-            steps = [read_activity(page)[1] for page in self._pages()]
+            steps = [read_page(page)[1] for page in self._pages()]
             # Ignore ranks that are still starting or receiving state.
             near = [step for step in steps if step >= max(steps) - 1]
             if near and min(near) > newest:

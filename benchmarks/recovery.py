@@ -23,7 +23,7 @@ from benchmarks.pages import page_of
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, Json, Service, running
 from service.settings import ROOT
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 
 PARTS = ("detect and decide", "rendezvous", "state transfer", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
@@ -63,7 +63,7 @@ class Pages:
 
     def steps(self, hosts: Sequence[int]) -> list[int]:
         """Return the number of steps applied on each host."""
-        return [read_activity(self.paths[host])[1] for host in hosts]
+        return [read_page(self.paths[host])[1] for host in hosts]
 
     def wait(self, hosts: Sequence[int], step: int) -> float:
         """Return the time at which all hosts have applied `step` steps. Raises TimeoutError."""
@@ -102,7 +102,7 @@ def _measure_kill(
     if aim is None:
         time.sleep(random.random() * max(pace, 5.0) / 1000 * 1.2)
     else:
-        while read_activity(pages.paths[victim["host"]])[0] is not aim:
+        while read_page(pages.paths[victim["host"]])[0] is not aim:
             pass
     if has_outage:
         service.controller().suspend()

@@ -16,7 +16,7 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.service_fixture import Muster
 from workers.common.local_spec import read_spec
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of
 from workers.local import run_local
 
@@ -58,7 +58,7 @@ def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
     killed: list[int] = []
 
     def one_is_killed() -> bool:
-        seen = {host: read_activity(folder_of(scratch, job, host) / "phase") for host in pids}
+        seen = {host: read_page(folder_of(scratch, job, host) / "phase")[:2] for host in pids}
         for host, (now, at) in seen.items():
             if now is phase and at >= step:
                 os.kill(pids[host], signal.SIGKILL)

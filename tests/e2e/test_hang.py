@@ -13,7 +13,7 @@ from tests.e2e.jobs import Json, held, lived, spin, undisturbed, wait_ranks, wai
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, host_of
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -100,11 +100,11 @@ def test_shared_stall_is_not_a_rank_hang(muster: Muster, tmp_path: Path) -> None
     wait_step(muster, job, 10)
     scratch = load_settings(muster.home).scratch
     pages = [folder_of(scratch, job, row["host"]) / "phase" for row in muster.client.rows(job, "ranks")]
-    seen = max(read_activity(page)[1] for page in pages)
+    seen = max(read_page(page)[1] for page in pages)
 
     def have_both_begun() -> bool:
         """Return whether both ranks have just fetched a new step's micro-batch, and so will fetch the next together."""
-        (one, at), (other, too) = (read_activity(page) for page in pages)
+        (one, at), (other, too) = (read_page(page)[:2] for page in pages)
         return one is other is Activity.COMPUTE and at == too > seen
 
     spin(have_both_begun, 30)

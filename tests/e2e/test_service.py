@@ -22,7 +22,7 @@ from tests.service_fixture import TINY, Muster, cli, host_of, invoke, is_below, 
 from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of, marked
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
@@ -125,9 +125,9 @@ def test_parked_job_checkpoints_and_releases_its_hosts_after_the_timeout(muster:
 
 def stands(page: Path) -> bool:
     """Return whether a rank has made no step for half a second."""
-    before = read_activity(page)
+    before = read_page(page)[:2]
     time.sleep(0.5)
-    return read_activity(page) == before
+    return read_page(page)[:2] == before
 
 
 @pytest.mark.cluster

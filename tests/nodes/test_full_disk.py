@@ -13,7 +13,7 @@ from tests.e2e.jobs import ONE, held, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster, cli
 from workers.common.messages.reason import walk
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, needs_mounts]
@@ -84,9 +84,9 @@ def wait_for_save(muster, job, step=0):
     page = folder_of(load_settings(muster.home).scratch, job, 1) / "phase"
 
     def is_waiting():
-        before = read_activity(page)
+        before = read_page(page)[:2]
         time.sleep(0.5)
-        return before == read_activity(page) and before[0] is Activity.SAVE and before[1] >= step
+        return before == read_page(page)[:2] and before[0] is Activity.SAVE and before[1] >= step
 
     eventually(is_waiting, 60)
 

@@ -28,7 +28,7 @@ from tests.numerics.runs import SPREAD
 from tests.service_fixture import TINY, Json, Muster
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, survey_key
-from workers.common.wire.activity import read_activity
+from workers.common.wire.activity import read_page
 from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
 
@@ -105,11 +105,11 @@ def cut_off(cluster: Machines, muster: Muster, job: str) -> None:
     page = folder_of(load_settings(cluster.folder / HEAD).scratch, job, victim["host"]) / "phase"
     cluster.plug(minority, is_in=False)
     wait_gone(muster, job, victim["host"])
-    stood = read_activity(page)[1]
+    stood = read_page(page)[1]
     back(muster, job, 5)
     nodes = muster.client.nodes
     eventually(lambda: not next(node for node in nodes() if node["id"] == victim["node"])["is_alive"], 30)
-    assert read_activity(page)[1] in (stood, 0), "it made no step of its own; its folder may be gone with it"
+    assert read_page(page)[1] in (stood, 0), "it made no step of its own; its folder may be gone with it"
     cluster.plug(minority, is_in=True)
     eventually(lambda: not psutil.pid_exists(victim["pid"]), 60)
     entries = read_lineage(FolderStorage(cluster.home / "storage"), job)

@@ -20,7 +20,7 @@ from tests.numerics.runs import WRAPPED
 from workers.common.local_spec import read_spec
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Result
 from workers.local import LocalRun, run_local
@@ -233,7 +233,7 @@ def test_resumed_stale_rank_cannot_affect_the_job(tmp_path: Path, wide_alone: Re
         made.until(9)
         page = made.run.ranks[0].process.folder / "phase"
         until = time.monotonic() + 20
-        while read_activity(page)[0] is not phase and time.monotonic() < until:
+        while read_page(page)[0] is not phase and time.monotonic() < until:
             pass
         made.kill(0, signal.SIGSTOP)
         made.go([1, 2])

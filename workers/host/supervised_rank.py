@@ -14,7 +14,7 @@ import psutil
 
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import measure_disk, probe_disk
-from workers.common.wire.activity import read_activity
+from workers.common.wire.activity import read_page
 from workers.common.wire.frames import read_frame, unpack
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Exit, RankReport, Record, Stuck, Usage
@@ -118,7 +118,7 @@ class SupervisedRank:
         has_ended.set()
         monitor.join()  # collect all output before reporting the exit
         if self.report.state in IN_STEPS:  # the last report may be many steps old
-            step = read_activity(self.process.folder / "phase")[1]
+            step = read_page(self.process.folder / "phase")[1]
             self.report = msgspec.structs.replace(self.report, applied=max(self.report.applied, step))
         self.process.close()
         if self.report.state not in FINAL_STATES:

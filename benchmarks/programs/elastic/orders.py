@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from tests.released_generations import require_released_generations
 from workers.common.messages.reason import NOTHING
-from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.activity import Activity, read_page
 from workers.compute.transport import hccl_library
 from workers.compute.transport.hccl import HcclCommunicator
 from workers.compute.transport.hccl_stream import HcclStream
@@ -124,7 +124,7 @@ def wait_until_blocked(page: Path) -> None:
     """Wait until a peer has been waiting for some time."""
     blocked = 0
     for _ in range(MAX_POLLS):
-        blocked = blocked + 1 if read_activity(page)[0] in (Activity.SEND, Activity.GATHER) else 0
+        blocked = blocked + 1 if read_page(page)[0] in (Activity.SEND, Activity.GATHER) else 0
         if blocked == BLOCKED_POLLS:
             return
         time.sleep(POLL_SECONDS)

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 from mindspore import Tensor, nn, ops, train
 
-from workers.common.wire.activity import read_activity
+from workers.common.wire.activity import read_page
 
 random = np.random.default_rng(8)
 WEIGHTS = [random.normal(0, 0.4, shape).astype(np.float32) for shape in [(7, 5), (7, 7), (7, 7), (3, 7)]]
@@ -54,7 +54,7 @@ def compute_auc(logits, labels):
 
 def describe(logits, labels):
     digest = zlib.crc32(logits.tobytes() + labels.tobytes())
-    activity, _ = read_activity(Path("phase"))  # it selects the timeout of hang detection
+    activity = read_page(Path("phase"))[0]  # it selects the timeout of hang detection
     return {"samples": len(labels), "activity": activity, "digest": digest, "draw": np.random.random()}
 
 

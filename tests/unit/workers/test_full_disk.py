@@ -23,7 +23,7 @@ from workers.common.storage import retrying
 from workers.common.storage.disks import probe_disk
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import put_result, read_result
-from workers.common.wire.activity import Activity, ActivityPage, provide_page, read_activity
+from workers.common.wire.activity import Activity, ActivityPage, provide_page, read_page
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import decode, encode
 from workers.common.wire.reports import Exit, Failure, HostReport, RankReport
@@ -110,7 +110,7 @@ def test_a_launch_waits_for_the_disk_unless_the_rank_joins(disk, tmp_path, fault
 def test_the_activity_page_needs_no_disk(disk, fault):
     with provide_page(disk / "phase"), fault[0](disk):
         subprocess.run([sys.executable, "-c", WRITE_PAGE, disk / "phase"], check=True)
-        assert read_activity(disk / "phase") == (Activity.APPLY, 7)
+        assert read_page(disk / "phase")[:2] == (Activity.APPLY, 7)
     assert [*disk.iterdir()] == []
 
 
@@ -118,7 +118,7 @@ def test_an_outdated_link_to_a_page_is_not_followed(tmp_path):
     (other := tmp_path / "other").write_text("a file that has the page's descriptor now")
     (tmp_path / "phase").symlink_to(other)
     ActivityPage(tmp_path / "phase").enter(Activity.SAVE, 3)
-    assert (read_activity(tmp_path / "phase"), other.read_text()[:6]) == ((Activity.SAVE, 3), "a file")
+    assert (read_page(tmp_path / "phase")[:2], other.read_text()[:6]) == ((Activity.SAVE, 3), "a file")
 
 
 @needs_mounts

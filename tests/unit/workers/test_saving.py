@@ -12,7 +12,7 @@ from workers.common.errors import PeerLost
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
-from workers.common.wire.activity import Activity, ActivityPage, read_activity
+from workers.common.wire.activity import Activity, ActivityPage, read_page
 from workers.common.wire.protocol import Cadence, Member, Plan
 from workers.common.wire.reports import Record
 from workers.rank.saving import SaveRequest, SaveScheduler
@@ -142,14 +142,14 @@ def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None
     seen = set()
 
     def poll() -> None:
-        seen.add(read_activity(tmp_path / "phase-0"))
+        seen.add(read_page(tmp_path / "phase-0")[:2])
         if (Activity.GATHER, 4) in seen and not other.has_save(4):
             begin(other, 4, plan(1, 1, 2), 1)
 
     publisher.wait(4, poll)
     assert (Activity.GATHER, 4) in seen
     other.wait(4)
-    assert read_activity(tmp_path / "phase-1") == (Activity.SAVE, 4)
+    assert read_page(tmp_path / "phase-1")[:2] == (Activity.SAVE, 4)
 
 
 def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ def _map_zeros(file: int) -> mmap.mmap:
 
 
 class ActivityPage:
-    """The page of one rank: `enter` writes it, `read_activity` reads it from another process."""
+    """The page of one rank: `enter` writes it, `read_page` reads it from another process."""
 
     def __init__(self, path: Path) -> None:
         self._map = _map_page(path)
@@ -123,14 +123,8 @@ class ActivityPage:
         DEVICE_WAIT.pack_into(self._map, PAGE.size, min(self._device_waits, default=0))
 
 
-def read_activity(path: Path) -> tuple[Activity, int]:
-    """Return the last published activity and step index, or (IDLE, 0) if the page does not exist."""
-    activity, step, _ = read_page(path)
-    return activity, step
-
-
 def read_page(path: Path) -> tuple[Activity, int, int]:
-    """Return the result of `read_activity`, and the progress counter."""
+    """Return the last published activity, step index and progress counter, or (IDLE, 0, 0) without a page."""
     try:
         code, progress, step = PAGE.unpack_from(path.read_bytes())
     except (OSError, struct.error):
