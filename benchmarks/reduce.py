@@ -26,6 +26,7 @@ from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import cover
 
 SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
@@ -54,7 +55,9 @@ def reduce_seconds(group: Group, plan: Plan, size: int, micro_batch_count: int, 
         flat = layout.empty(zeros)
         flat[:] = sum(micro_batch + 1 for micro_batch in range(*node))
         mine[node] = flat
-    records = tuple(MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*place.micro_batches))
+    records = pack_records(
+        MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*place.micro_batches)
+    )
     header = Header(0, 0, 1, False, b"", records)
     seconds = []
     for _ in range(repeats + 2):
@@ -91,7 +94,7 @@ def time_backward(group: Group, plan: Plan, size: int, overlaps: bool, repeats: 
     flat = layout.empty()
     seconds = []
     reduce = create_all_reduce(plan, group, groups, layout, aligned_zeros, overlaps=overlaps)
-    header = Header(0, 0, 1, False, b"", (MicroBatchRecord(group.rank, 1, 0.0, 1.0, b"", {}),))
+    header = Header(0, 0, 1, False, b"", pack_records([MicroBatchRecord(group.rank, 1, 0.0, 1.0, b"", {})]))
     mine = {groups.micro_batches: flat}
     for _ in range(repeats + 1):
         reduce.gather_headers(header)

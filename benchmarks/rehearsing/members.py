@@ -192,7 +192,7 @@ class Gate(Hook):
             return lambda: agree_on_stall(generation.group, Heartbeat(is_blocked=False, awaits_transfer=True))
         rank_state = self._rank_state
         computed = rank_state.engine.compute(0, generation.groups.micro_batches, rank_state.page, lambda: None)
-        return lambda: generation.gather_headers(records=computed.records)
+        return lambda: generation.gather_records(computed.records)
 
 
 class MemberProcess:

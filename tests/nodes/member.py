@@ -19,6 +19,7 @@ from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
+from workers.numerics.records import pack_records
 
 
 def main() -> None:
@@ -39,7 +40,7 @@ def main() -> None:
     ranges = tuple((member.begin, member.end) for member in plan.members)
     tree = TreeReduce(group, LAYOUT, ranges, memory.floats(LAYOUT.size))
     result = LAYOUT.empty()
-    records = tuple(
+    records = pack_records(
         MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {}) for micro_batch in range(*ranges[rank])
     )
     header = Header(0, 0, 1, False, b"", records)

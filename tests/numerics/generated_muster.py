@@ -16,6 +16,7 @@ from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.wire.activity import ActivityPage
 from workers.compute.engine.evaluation import evaluate
 from workers.numerics.metrics import aggregate_metrics
+from workers.numerics.records import StepRecords, pack_records
 from workers.rank.preparation import prepare
 
 CODE = Path(__file__).parents[1] / "programs" / "generated"
@@ -24,7 +25,8 @@ CODE = Path(__file__).parents[1] / "programs" / "generated"
 def measure_first_step(prepared, options, page):
     computed = prepared.step.compute(0, (0, options["shards"]), page, lambda: None)
     prepared.step.release(list(computed.sums.values()))
-    return {name: value for name, value in aggregate_metrics(computed.records).items() if name != "loss"}
+    metrics = aggregate_metrics(StepRecords(pack_records(computed.records)))
+    return {name: value for name, value in metrics.items() if name != "loss"}
 
 
 def train(options, page):
@@ -42,7 +44,7 @@ def train(options, page):
     records = evaluate(prepared.step, options["shards"], options["micro_batch"], (0, options["shards"]))
     return {
         "weights": [model.views[item.name].copy() for item in model.network.list_parameters()],
-        "evaluation": aggregate_metrics(records, "eval_") if records else {},
+        "evaluation": aggregate_metrics(StepRecords(pack_records(records)), "eval_") if records else {},
         "metrics": metrics,
         "overflowed": overflowed if model.scaler is not None else [],
         "corrections": digests["gradient"].split(", ")[1:],

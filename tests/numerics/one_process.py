@@ -21,6 +21,7 @@ from workers.common.wire.protocol import Precision, Work
 from workers.compute.engine.evaluation import evaluate
 from workers.numerics.flat_buffer import merge
 from workers.numerics.metrics import aggregate_metrics
+from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import split_evenly
 from workers.rank.preparation import Prepared, prepare
@@ -53,7 +54,7 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
     prepared.step.release(list(sums.values()))
     prepared.step.sum_tied()
     prepared.step.apply(index)
-    return aggregate_metrics(tuple(records))["loss"]
+    return StepRecords(pack_records(records)).mean_loss
 
 
 def evaluated(prepared: Prepared, ranks: int) -> str:
@@ -63,7 +64,7 @@ def evaluated(prepared: Prepared, ranks: int) -> str:
     records = [
         record for share in shares for record in evaluate(prepared.step, sampling.shards, sampling.shard_batch, share)
     ]
-    return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.micro_batch)), "eval_") or "")
+    return str(aggregate_metrics(StepRecords(pack_records(records)), "eval_") or "")
 
 
 def train(work: Work, page: ActivityPage) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import pytest
 from tests.numerics.runs import DIGITS, GPT, train, train_wrapped
 from workers.local import LocalResult
 from workers.numerics.sampling import Sampling
-from workers.numerics.state import State, ids_digest
+from workers.numerics.state import State, ids_digest, pack_sample_ids
 
 pytestmark = [pytest.mark.mindspore]
 SHORT: dict[Path, dict[str, Any]] = {DIGITS: {"epochs": 3}, GPT: {"steps": 4}}
@@ -111,9 +111,7 @@ def test_ledger_has_each_sample_once_per_epoch(shared: Path) -> None:
     epochs: list[str] = []
     for step in range(36):
         ids = [sampling.ids(step, micro_batch) for micro_batch in range(sampling.occupied(step))]
-        whole = state.feed(
-            tuple((micro_batch, ids_digest(part)) for micro_batch, part in enumerate(ids)), sampling.ends_epoch(step)
-        )
+        whole = state.feed(pack_sample_ids(map(ids_digest, ids)), sampling.ends_epoch(step))
         epochs += [whole.hex()] if whole else []
     fed = [record.name for record in alone(DIGITS, shared).records if record.kind == "epoch"]
     assert alone(DIGITS, shared).result.ledger == state.ledger.hex()

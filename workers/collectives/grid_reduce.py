@@ -7,17 +7,18 @@ all-reduce.
 """
 
 import time
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 import numpy as np
-from msgspec import Raw, msgpack
+from msgspec import msgpack
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
 from workers.collectives.tree import CHUNK, Accumulator, ReduceTimes, Totals, TreeReduce, sum_subtree, totals_of
 from workers.common.wire.headers import Header
-from workers.common.wire.protocol import decode, encode
+from workers.common.wire.protocol import encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
 from workers.numerics.grid import distances, grid_of
 from workers.numerics.mesh import RankGroups
@@ -25,7 +26,9 @@ from workers.numerics.reduction import Subtree, cover
 
 Buffers = Mapping[int, Sequence[memoryview]]
 """Send or receive buffers, by peer."""
-_HEADER = msgpack.Decoder(Header)
+_HEADERS = msgpack.Decoder(tuple[Header, ...])
+_ARRAY_32 = b"\xdd"
+"""The MessagePack prefix of an array, which its length and its items follow."""
 
 
 class SharedBuffers:
@@ -50,6 +53,8 @@ class GridReduce:
     ) -> None:
         self._group = group
         self._lent = lent
+        self._is_empty = layout.size == 0
+        """Whether only headers are sent, as for a model without buffers whose gradients go through HCCL."""
         grid = grid_of(place.dp_group, group.size)
         self._ranges = dict(zip(place.dp_group, place.ranges, strict=True))
         block = grid.blocks[grid.block_of(group.rank)]
@@ -77,22 +82,28 @@ class GridReduce:
         """All-gather the headers and return them in rank order."""
         count = self._group.size
         rank = self._group.rank
-        gathered = [Raw(encode(header))]
-        """Headers in reverse ring order, starting with this rank's."""
+        pieces = [encode(header)]
+        """The messages so far. They hold headers in reverse ring order, and are forwarded without parsing them."""
+        ends = [1]
+        """The number of headers up to the end of each piece."""
         for offsets in distances(count):
-            # In the last round, the farthest peer may lack only some of the headers.
-            sizes = {(rank + offset) % count: min(len(gathered), count - offset) for offset in offsets}
-            messages = {size: Outgoing(encode(gathered[:size])) for size in set(sizes.values())}
+            # In the last round, the farthest peer may lack only some of the pieces.
+            taken = [min(len(pieces), bisect_left(ends, count - offset) + 1) for offset in offsets]
+            messages = {size: Outgoing(b"".join(pieces[:size])) for size in set(taken)}
+            outgoing = {(rank + offset) % count: messages[size] for offset, size in zip(offsets, taken, strict=True)}
             senders = [(rank - offset) % count for offset in offsets]
-            outgoing = {receiver: messages[size] for receiver, size in sizes.items()}
             received = self.times.exchange(self._group, outgoing, dict.fromkeys(senders, ()))
-            for sender in senders:
-                gathered += decode(list[Raw], received[sender].header)
-        return tuple(map(_HEADER.decode, gathered[rank::-1] + gathered[:rank:-1]))
+            for sender, size in zip(senders, taken, strict=True):
+                pieces.append(received[sender].header)
+                ends.append(ends[-1] + ends[size - 1])
+        headers = _HEADERS.decode(b"".join([_ARRAY_32, ends[-1].to_bytes(4), *pieces]))
+        return headers[rank::-1] + headers[count - 1 : rank : -1]
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
         headers = self.gather_headers(header)
+        if self._is_empty:
+            return totals_of(headers, micro_batch_count, {}, {})
         started = self.scatter(micro_batch_count, mine)
         return totals_of(headers, micro_batch_count, started.mine, started.theirs)
 
@@ -105,6 +116,8 @@ class GridReduce:
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
+        if self._is_empty:
+            return
         if self._lane is not None and not self._block_peers:
             self._lane.finish(totals, result)
             return

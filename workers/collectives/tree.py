@@ -20,8 +20,8 @@ from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
-from workers.numerics.metrics import collect_records
-from workers.numerics.reduction import Subtree, combine_below, cover, tree_sum
+from workers.numerics.records import NO_RECORDS, StepRecords, collect_records
+from workers.numerics.reduction import Subtree, combine_below, cover
 
 CHUNK = 1 << 16
 """Floats summed at a time, chosen to keep partial sums in the L2 cache."""
@@ -59,6 +59,8 @@ class Totals:
     """The first piece of the peers' sums for this rank's slice."""
     hasher: GradientHasher | None = None
     """With it, each rank hashes its slice of the result while that is in the cache, and sends the digests along."""
+    records: StepRecords = NO_RECORDS
+    """The records in `headers`."""
 
 
 @dataclass(slots=True)
@@ -284,9 +286,7 @@ def totals_of(
 ) -> Totals:
     """Build the all-reduce state from all headers and the partial sums of this rank's slice."""
     records = collect_records(headers)
-    weight = tree_sum([record.weight for record in records])
-    samples = tree_sum([float(record.samples) for record in records])
-    return Totals(headers, weight, samples, micro_batch_count, mine, theirs)
+    return Totals(headers, records.weight, records.samples, micro_batch_count, mine, theirs, records=records)
 
 
 def sum_subtree(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:

@@ -44,6 +44,7 @@ from workers.conformance.recordings import (
 )
 from workers.conformance.samples import select_evaluation_batches
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics
+from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.state import Array
 from workers.numerics.update_stats import UpdateStats
 from workers.program import Program
@@ -347,7 +348,7 @@ def record_evaluation(engine: Step, *, is_graph: bool) -> EvaluationRecord | Non
     engine.drop_metrics()
     if not records:  # every part is shorter than a batch
         return None
-    metrics = aggregate_metrics(tuple(records), EVALUATION_PREFIX)
+    metrics = aggregate_metrics(StepRecords(pack_records(records)), EVALUATION_PREFIX)
     return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})
 
 

@@ -2,7 +2,7 @@
 
 Step headers are all-gathered in a logarithmic number of rounds (`distances`), and gradients are reduced within the
 blocks of a `Grid` (consecutive ranks, unrelated to `execution: blocks`), then along its lanes (one rank of each block).
-With 300 ranks, each needs about 50 connections.
+With 300 ranks, each needs about 40 connections.
 """
 
 from dataclasses import dataclass
@@ -15,8 +15,8 @@ from workers.numerics.sampling import split_evenly
 
 MAX_MESH = 32
 """Maximum size of a fully connected generation. Larger ones use a grid, which needs more rounds."""
-FANOUT = 8
-"""Radix of the header all-gather: each rank sends to seven peers per round."""
+FANOUT = 4
+"""Radix of the header all-gather: each rank sends to three peers per round. More would save rounds but add messages."""
 
 
 def needs_grid(ranks: int) -> bool:

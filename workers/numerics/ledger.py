@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from workers.numerics.sampling import Sampling
-from workers.numerics.state import EMPTY, State, ids_digest
+from workers.numerics.state import EMPTY, State, ids_digest, pack_sample_ids
 
 MAX_MICRO_BATCHES = 5_000_000
 """Maximum number of micro-batches to check. This many take about ten seconds."""
@@ -38,10 +38,6 @@ def _extend_ledger(
     state = State({}, (), ledger=ledger)
     restore_step = dict(dropped)
     for step in range(begin, end):
-        micro_batches = range(sampling.occupied(step))
-        state.feed(
-            tuple((micro_batch, ids_digest(sampling.ids(step, micro_batch))) for micro_batch in micro_batches),
-            False,
-            restore_step.get(step + 1),
-        )
+        digests = (ids_digest(sampling.ids(step, micro_batch)) for micro_batch in range(sampling.occupied(step)))
+        state.feed(pack_sample_ids(digests), False, restore_step.get(step + 1))
     return state.ledger

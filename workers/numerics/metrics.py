@@ -1,16 +1,8 @@
-"""Aggregation of micro-batch losses and metrics into step metrics, and checks for non-finite losses.
-
-Sums use float64 and the fixed tree order, so metrics do not depend on the number of ranks.
-"""
-
-import math
-from itertools import chain
-from operator import attrgetter
+"""The names of a step's metrics, and their aggregation from the micro-batch records."""
 
 from workers.common.errors import LossNotFinite
 from workers.common.messages.reason import Reason
-from workers.common.wire.headers import Header, MicroBatchRecord
-from workers.numerics.reduction import tree_sum
+from workers.numerics.records import StepRecords
 
 EVALUATION_PREFIX = "eval_"
 SOURCE_SHARE = "source_share/"
@@ -43,37 +35,14 @@ def is_sampled_step(index: int) -> bool:
     return index == 0 or (index + 1) % SAMPLING_INTERVAL == 0
 
 
-def sum_tokens(records: tuple[MicroBatchRecord, ...]) -> float | None:
-    """Return the number of tokens in a step, or None if the program does not count them."""
-    counts = [record.tokens for record in records if record.tokens is not None]
-    return float(sum(counts)) if counts else None
-
-
-def collect_records(headers: tuple[Header, ...]) -> tuple[MicroBatchRecord, ...]:
-    """Return all micro-batch records, sorted by index."""
-    return tuple(sorted([record for header in headers for record in header.records], key=attrgetter("micro_batch")))
-
-
-def compute_mean_loss(records: tuple[MicroBatchRecord, ...]) -> float:
-    """Return the weighted mean of the micro-batches' losses."""
-    weight = tree_sum([item.weight for item in records])
-    return tree_sum([item.loss for item in records]) / weight if weight else math.nan
-
-
-def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -> dict[str, float]:
+def aggregate_metrics(records: StepRecords, prefix: str = "") -> dict[str, float]:
     """Return each metric's weighted mean, and the loss for a training step."""
     metrics: dict[str, float] = {}
     if not prefix and records:
-        metrics["loss"] = compute_mean_loss(records)
-    if (tokens := sum_tokens(records)) is not None:
-        metrics["tokens"] = tokens
-    by_record = [record.metrics for record in records]
-    for name in sorted(set[str]().union(*by_record)):
-        sums_and_weights = [*chain.from_iterable([each[name] for each in by_record if name in each])]
-        total = tree_sum(sums_and_weights[::2])
-        weight = tree_sum(sums_and_weights[1::2])
-        metrics[prefix + name] = total / weight if weight else math.nan
-    return metrics
+        metrics["loss"] = records.mean_loss
+    if records.tokens is not None:
+        metrics["tokens"] = records.tokens
+    return metrics | {prefix + name: mean for name, mean in records.average_metrics().items()}
 
 
 def check_nonzero_weight(index: int, weight: float) -> None:

@@ -10,6 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import TypeVar
 
+import numpy as np
+from numpy.typing import NDArray
+
 Value = TypeVar("Value")
 Subtree = tuple[int, int]
 """A subtree, identified by its range [begin, end) of micro-batches."""
@@ -60,6 +63,18 @@ def tree_sum(values: Sequence[float]) -> float:
         sums = list(map(operator.add, values[::2], values[1::2]))
         values = [*sums, *values[2 * len(sums) :]]
     return values[0] if values else 0.0
+
+
+def tree_sum_rows(rows: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the `tree_sum` of each column."""
+    if not len(rows):
+        return np.zeros(rows.shape[1:])
+    with np.errstate(all="ignore"):  # as for Python's floats, an overflow is no reason for a warning
+        while len(rows) > 1:
+            sums = rows[:-1:2] + rows[1::2]
+            rows = np.concatenate((sums, rows[-1:])) if len(rows) % 2 else sums
+    totals: NDArray[np.float64] = rows[0]
+    return totals
 
 
 def merges_after(node: Subtree, micro_batch: int) -> int:

@@ -157,14 +157,12 @@ class State:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
         return sha256_of(self.describe_all(self.hashed), self.half_stored)
 
-    def feed(
-        self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, restore_step: int | None = None
-    ) -> bytes | None:
-        """Add a step's (micro-batch, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it.
+    def feed(self, sample_ids: bytes, ends_epoch: bool, restore_step: int | None = None) -> bytes | None:
+        """Add a step's `pack_sample_ids` to the ledgers; return the epoch's ledger if this step ends it.
 
         With `restore_step`, the samples after that step, including these, have no effect on the weights.
         """
-        text = b"".join(micro_batch.to_bytes(4, "big") + ids for micro_batch, ids in records)
+        text = sample_ids
         if restore_step is not None:
             text += b"kept %d" % restore_step
         self.ledger = hashlib.sha256(self.ledger + text).digest()
@@ -179,6 +177,11 @@ class State:
 def ids_digest(ids: NDArray[np.int64]) -> bytes:
     """Return the digest of sample ids, in the order fed."""
     return hashlib.sha256(np.ascontiguousarray(ids, dtype="<i8").tobytes()).digest()
+
+
+def pack_sample_ids(digests: Iterable[bytes]) -> bytes:
+    """Return what the ledgers hash for a step, given the `ids_digest` of each of its micro-batches."""
+    return b"".join(micro_batch.to_bytes(4, "big") + ids for micro_batch, ids in enumerate(digests))
 
 
 def sha256_of(tensors: Mapping[str, Readable], half_stored: Collection[str] = ()) -> str:

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.numerics.digests import NON_FINITE, NUMBERED, find_block
+from workers.numerics.reduction import tree_sum_rows
 
 Entries = NDArray[np.uint64]
 """A row for each gradient: the bits of its squared norm, and its digest."""
@@ -92,7 +93,7 @@ class GradientOrder:
     def summarize(self, entries: Entries, learning_rate: float | None, *, is_finite: bool) -> UpdateStats:
         """Return the statistics, given the entries of all gradients."""
         digests = entries[:, DIGEST]
-        squares = _sum_in_tree_order(entries[:, SQUARES].view(np.float64)) if self.size else None
+        squares = float(tree_sum_rows(entries[:, SQUARES].view(np.float64))) if self.size else None
         blocks = _sum_segments(digests[self._by_block], self._block_bounds)
         return UpdateStats(squares, learning_rate, is_finite, NON_FINITE in digests, tuple(blocks.tolist()))
 
@@ -185,12 +186,3 @@ def _sum_segments(values: NDArray[np.uint64], bounds: Indices) -> NDArray[np.uin
     np.cumsum(values, out=totals[1:])
     sums: NDArray[np.uint64] = totals[bounds[1:]] - totals[bounds[:-1]]
     return sums
-
-
-def _sum_in_tree_order(squares: NDArray[np.float64]) -> float:
-    """Return `tree_sum` of some squares. Padding to a power of two adds only zeros, which change no bit."""
-    sums = np.zeros(1 << (len(squares) - 1).bit_length())
-    sums[: len(squares)] = squares
-    while len(sums) > 1:
-        sums = sums[::2] + sums[1::2]
-    return float(sums[0])

@@ -12,7 +12,8 @@ from workers.compute.engine.evaluation import evaluate_share
 from workers.compute.engine.host_metrics import Values, compute_metrics, merge_metrics
 from workers.data.evaluation_outputs import OutputStore, check_output_size, decode_batches, encode_batches
 from workers.numerics.early_stopping import observe
-from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
+from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics
+from workers.numerics.records import collect_records
 from workers.program import Evaluation
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.completions import record_completions
@@ -162,7 +163,7 @@ def report_metrics(generation: Generation) -> None:
         records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches, store)
         rank_state.engine.end_exchanges()
     rank_state.engine.drop_metrics()
-    headers = generation.gather_headers(records=records if groups.reports_loss else ())
+    headers = generation.gather_records(records)
     values = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     if evaluation.metrics:
         values = merge_metrics(evaluation, values, _compute_on_rank_0(generation, evaluation, store or OutputStore()))

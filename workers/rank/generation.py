@@ -21,6 +21,7 @@ from workers.compute.optimizers.averaging import swapping_averages
 from workers.compute.transport.host import HostCommunicator
 from workers.conformance.recorder import STEPS as RECORDED_STEPS
 from workers.numerics.mesh import RankGroups, find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.state import Array
 from workers.rank.tensor_names import GenerationTensors
 from workers.rank.weights_hash import weights_sha256
@@ -90,7 +91,8 @@ class Generation:
         save |= rank_state.checkpointing.needs_new_save
         newest_plan = max(self.plan.generation, rank_state.channel.newest_plan())
         profile = rank_state.profiling.announced
-        return Header(step, step, newest_plan, save, b"", records, saving.published, profile=profile)
+        packed = pack_records(records) if records else ()
+        return Header(step, step, newest_plan, save, b"", packed, saving.published, profile=profile)
 
     def gather_headers(self, **fields: Any) -> tuple[Header, ...]:
         """All-gather the headers outside an all-reduce, with `fields` replaced in this rank's header.
@@ -102,6 +104,10 @@ class Generation:
         headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
         self.rank_state.page.enter(Activity.IDLE, self.rank_state.state.step)
         return headers
+
+    def gather_records(self, records: Sequence[MicroBatchRecord], *, flag: bool = False) -> tuple[Header, ...]:
+        """All-gather headers with records outside a step. Of the ranks that share a micro-batch, one sends it."""
+        return self.gather_headers(records=pack_records(records) if self.groups.reports_loss else (), flag=flag)
 
     def all_gather(self, value: Value, kind: type[Value]) -> list[Value]:
         """Return all members' values in rank order. For a value with an entry per tensor, see `gather_distinct`."""

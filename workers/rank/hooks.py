@@ -4,9 +4,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-from workers.common.wire.headers import Header, MicroBatchRecord
+from workers.common.wire.headers import Header
 from workers.common.wire.reports import Record
 from workers.compute.engine.step import Computed
+from workers.numerics.records import StepRecords
 from workers.rank.generation import Generation
 
 LeaveIfPlanned = Callable[[tuple[Header, ...]], None]
@@ -21,7 +22,7 @@ class ReducedStep:
     computed: Computed
     """This rank's micro-batches."""
     headers: tuple[Header, ...]
-    records: tuple[MicroBatchRecord, ...]
+    records: StepRecords
     """The micro-batches of all members."""
 
 

@@ -12,14 +12,13 @@ import numpy as np
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.fingerprints import pack_names, unpack_names
-from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.data.naming import name_samples, unpack_sample
 from workers.numerics.anomalies import Anomaly, list_non_finite
 from workers.numerics.clipping import condense_squares
 from workers.numerics.mesh import list_dp_replicas
-from workers.numerics.metrics import collect_records, compute_mean_loss
+from workers.numerics.records import StepRecords, collect_records
 from workers.numerics.state import Array
 from workers.rank.generation import Generation
 
@@ -72,8 +71,8 @@ def measure_control(generation: Generation, index: int) -> float:
         engine.recompute(index, (0, 1), page, generation.group.poll)
     allows_non_finite = engine.model.scaler is not None or engine.model.has_custom_update
     is_bad = not allows_non_finite and not all(map(math.isfinite, observer.squares.values()))
-    headers = generation.gather_headers(records=records if generation.groups.reports_loss else (), flag=is_bad)
-    return math.nan if any(header.flag for header in headers) else compute_mean_loss(collect_records(headers))
+    headers = generation.gather_records(records, flag=is_bad)
+    return math.nan if any(header.flag for header in headers) else collect_records(headers).mean_loss
 
 
 def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> LocalResult:
@@ -111,7 +110,7 @@ def score_gradient(measurement: Measurement) -> float:
     return measurement.norm if math.isfinite(measurement.norm + measurement.loss) else math.inf
 
 
-def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[MicroBatchRecord]) -> Reason:
+def find_samples(generation: Generation, anomaly: Anomaly, records: StepRecords) -> Reason:
     """Name the samples that contribute most to an anomaly."""
     if anomaly.subject == "input":
         return _name_non_finite_inputs(generation, records)
@@ -122,14 +121,14 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[Mic
     def score_loss(item: Measurement) -> float:
         return item.loss - median_loss * item.weight if math.isfinite(item.loss) else math.inf
 
-    losses = [Measurement(each.micro_batch, each.loss, each.weight) for each in records]
+    losses = [Measurement(*each) for each in records.list_losses()]
     return name_worst(generation, losses, score_loss)
 
 
-def _name_non_finite_inputs(generation: Generation, records: Sequence[MicroBatchRecord]) -> Reason:
+def _name_non_finite_inputs(generation: Generation, records: StepRecords) -> Reason:
     engine = generation.rank_state.engine
     masked = generation.rank_state.step_monitor.get_masked_columns()
-    micro_batch = next(each.micro_batch for each in records if not masked.issuperset(each.non_finite_columns))
+    micro_batch = records.find_non_finite(masked)
     ids = engine.sampling.ids(generation.rank_state.state.step, micro_batch).tolist()
     epoch = engine.sampling.epoch_of(generation.rank_state.state.step)
     samples = name_samples(engine.feed, _select_non_finite(generation, ids), epoch, MAX_NAMED)

@@ -6,11 +6,11 @@ All but the throughput are functions of the step, so they need no state in check
 from collections.abc import Mapping
 
 from workers.common.wire.devices import find_peak_flops
-from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Work
 from workers.data.mixture import Mixture
 from workers.numerics.blending import plan_sources
-from workers.numerics.metrics import SOURCE_EPOCHS, SOURCE_SHARE, SOURCE_TOKENS, sum_tokens
+from workers.numerics.metrics import SOURCE_EPOCHS, SOURCE_SHARE, SOURCE_TOKENS
+from workers.numerics.records import StepRecords
 from workers.numerics.sampling import Sampling
 
 SOURCE_POINTS = 250
@@ -52,9 +52,9 @@ class ProgressMetrics:
         prefixes = (SOURCE_SHARE, SOURCE_EPOCHS, SOURCE_TOKENS)
         self.source_metric_names = {prefix + name for prefix in prefixes for name in sources}
 
-    def note_program_metrics(self, records: tuple[MicroBatchRecord, ...]) -> None:
+    def note_program_metrics(self, records: StepRecords) -> None:
         """Stop computing the metrics that the program has recorded in a step."""
-        names = {name for record in records for name in record.metrics}
+        names = records.metric_names
         self._program_names |= names
         self.source_metric_names.difference_update(names)
 
@@ -90,11 +90,10 @@ class ProgressMetrics:
         return self._select(metrics)
 
     def measure_throughput(
-        self, step: int, records: tuple[MicroBatchRecord, ...], seconds: float, ranks: int | None
+        self, step: int, records: StepRecords, seconds: float, ranks: int | None
     ) -> dict[str, float]:
         """Return a completed step's tokens per second and MFU. `ranks` is None if their devices may differ."""
-        counted = sum_tokens(records)
-        tokens = self._count_step_tokens(step) if counted is None else counted
+        tokens = self._count_step_tokens(step) if records.tokens is None else records.tokens
         if tokens is None:
             return {}
         rate = tokens / seconds

@@ -31,7 +31,7 @@ from workers.common.storage.lineage import (
 from workers.common.storage.replays import read_request
 from workers.common.storage.tensors import is_finite, is_float
 from workers.common.wire.activity import Activity, ActivityPage
-from workers.common.wire.headers import MicroBatchRecord, PendingSave
+from workers.common.wire.headers import PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
 from workers.compute.device.arrays import DeviceArray
@@ -46,6 +46,7 @@ from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.lr_schedule import RemainingSchedule
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
+from workers.numerics.records import StepRecords
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
 from workers.numerics.update_stats import LocalStats, UpdateStats
@@ -373,7 +374,7 @@ class RankState:
             raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
         apply_settings(tensors, loaded.head, {})
 
-    def complete_step(self, plan: Plan, records: tuple[MicroBatchRecord, ...]) -> None:
+    def complete_step(self, plan: Plan, records: StepRecords) -> None:
         """Count the step and its samples, and record its metrics."""
         sampling = self.engine.sampling
         index = self.state.step
@@ -383,8 +384,7 @@ class RankState:
         for entry in self.list_step_records(plan):
             self.reporting.defer(entry)
         restore_step = None if self.step_monitor.anomaly is None else self.step_monitor.anomaly.restore_step
-        sample_ids = tuple((each.micro_batch, each.ids) for each in records)
-        epoch_ledger = self.state.feed(sample_ids, sampling.ends_epoch(index), restore_step)
+        epoch_ledger = self.state.feed(records.pack_sample_ids(), sampling.ends_epoch(index), restore_step)
         self.state.step = index + 1
         self.moved_at = time.monotonic()
         self.progress.note_program_metrics(records)

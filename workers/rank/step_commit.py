@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from workers.collectives.gather import gather_bytes, gather_distinct
 from workers.collectives.reduce import Reduce
-from workers.common.wire.headers import Header, MicroBatchRecord, StatsShare
+from workers.common.wire.headers import Header, StatsShare
 from workers.common.wire.protocol import decode, encode
+from workers.numerics.records import NO_RECORDS, StepRecords
 from workers.numerics.update_stats import GradientTable, LocalStats, UpdateStats, compute_checksum
 from workers.rank.regroup import find_partial_step, find_stats_source
 
@@ -21,7 +22,7 @@ class StepCommit:
     """One rank's state in the two-phase commit of a step."""
 
     def __init__(self) -> None:
-        self.records: tuple[MicroBatchRecord, ...] = ()
+        self.records = NO_RECORDS
         """The records of the step that is reduced but not yet applied."""
         self.is_begun = False
         """Whether this rank has updated its ZeRO-1 shard but may lack the other ranks' updates."""
@@ -36,12 +37,7 @@ class StepCommit:
         self.stats = table.order.summarize(table.list_entries(local), local.learning_rate, is_finite=local.is_finite)
 
     def agree(
-        self,
-        header: Header,
-        reduce: Reduce,
-        table: GradientTable,
-        records: tuple[MicroBatchRecord, ...],
-        local: LocalStats,
+        self, header: Header, reduce: Reduce, table: GradientTable, records: StepRecords, local: LocalStats
     ) -> None:
         """Wait until all members have their reduced gradients, and set `stats`."""
         self.records = records
@@ -84,5 +80,5 @@ class StepCommit:
 
     def end(self) -> None:
         """Clear the pending step after all ranks have applied or discarded it."""
-        self.records = ()
+        self.records = NO_RECORDS
         self.is_begun = False

@@ -1,7 +1,6 @@
 """Monitoring of the step in progress: its fingerprint, and whether it is applied. Nothing here communicates."""
 
 import math
-from array import array
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -12,7 +11,7 @@ from msgspec.structs import replace
 from workers.collectives.gather import number_distinct
 from workers.common.messages.reason import Reason
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests
-from workers.common.wire.headers import Header, MicroBatchRecord
+from workers.common.wire.headers import Header
 from workers.common.wire.protocol import AnomalyPolicy
 from workers.common.wire.reports import StepCounts
 from workers.numerics.anomalies import (
@@ -28,7 +27,7 @@ from workers.numerics.anomalies import (
 )
 from workers.numerics.clipping import compute_norm
 from workers.numerics.digests import add_digests
-from workers.numerics.metrics import compute_mean_loss
+from workers.numerics.records import NO_RECORDS, StepRecords
 from workers.numerics.update_stats import UpdateStats
 from workers.rank.tensor_names import GenerationTensors
 
@@ -57,7 +56,7 @@ class StepMonitor:
         """The digests of this rank's weights, if it has loaded them before step 1."""
         self._reading: StepReading | None = None
         self._headers: tuple[Header, ...] = ()
-        self._records: tuple[MicroBatchRecord, ...] = ()
+        self._records = NO_RECORDS
         self._tensors: GenerationTensors | None = None
         self._is_first_step = False
         """Whether the step is the first of its generation."""
@@ -68,9 +67,7 @@ class StepMonitor:
         initial = add_digests(map(weights.__getitem__, tensors.select_first_copies(weights))) if weights else None
         return replace(header, contribution=add_digests(digests.values()), initial_weights=initial)
 
-    def begin(
-        self, tensors: GenerationTensors, headers: tuple[Header, ...], records: tuple[MicroBatchRecord, ...]
-    ) -> None:
+    def begin(self, tensors: GenerationTensors, headers: tuple[Header, ...], records: StepRecords) -> None:
         """Start to monitor a step, given the headers and the micro-batch records of its all-reduce."""
         self._is_first_step = tensors is not self._tensors
         self._tensors = tensors
@@ -87,17 +84,17 @@ class StepMonitor:
 
     def check(self, step: int, stats: UpdateStats, model: "Model") -> Anomaly | None:
         """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
-        model.set_min_scale(record.weight for record in self._records)
+        model.set_min_scale(self._records.weights)
         norm = math.nan if stats.squares is None else compute_norm(stats.squares, model.loss_scale)
         has_finite_gradients = stats.is_finite and (model.scaler is None or not stats.overflows)
         self._reading = StepReading(
             step,
-            compute_mean_loss(self._records),
+            self._records.mean_loss,
             norm if math.isfinite(norm) else None,
             has_finite_gradients,
             has_finite_buffers=stats.is_finite or stats.has_non_finite_gradient,
-            non_finite_columns=frozenset(column for record in self._records for column in record.non_finite_columns),
-            fill=sum(record.samples for record in self._records) / self._full_step,
+            non_finite_columns=self._records.non_finite_columns,
+            fill=self._records.samples / self._full_step,
             scale=_read_scale(model),
             phase_start=self._find_phase_start(step),
             control_loss=self.control_loss,
@@ -161,9 +158,8 @@ class StepMonitor:
 
     def take_fingerprint(self, stats: UpdateStats, model: "Model") -> Fingerprint:
         """Return the step's fingerprint."""
-        # Unlike `struct.pack`, `array` turns a loss that is too large for float32 into infinity.
-        losses = array("f", [record.loss / (record.weight or 1) for record in self._records]).tobytes()
-        contributions = pack_digests(header.contribution for header in self._headers)
+        losses = self._records.pack_mean_losses()
+        contributions = pack_digests([header.contribution for header in self._headers])
         schema = self._build_schema() if self._is_first_step else None
         digests = stats.blocks
         is_from_device = model.device_gradients is not None

@@ -45,14 +45,15 @@ from workers.common.errors import DivergenceError, ProgramError, WorkerError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
-from workers.common.wire.headers import Header, MicroBatchRecord
+from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.engine.passes import Clock
 from workers.compute.engine.step import Computed
 from workers.numerics.anomalies import find_missing_update
 from workers.numerics.mesh import find_groups
-from workers.numerics.metrics import check_nonzero_weight, collect_records
+from workers.numerics.metrics import check_nonzero_weight
+from workers.numerics.records import StepRecords
 from workers.numerics.voting import FaultAttribution
 from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
@@ -238,7 +239,7 @@ class Trainer:
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
         generation.report_committed_steps(totals.headers)
-        records = collect_records(totals.headers)
+        records = totals.records
         rank_state.step_monitor.begin(generation.tensors, totals.headers, records)
         if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
@@ -256,7 +257,7 @@ class Trainer:
             rank_state.step_commit.measure(table, rank_state.measure_update())
         return ReducedStep(computed, totals.headers, records)
 
-    def _update(self, records: tuple[MicroBatchRecord, ...]) -> None:
+    def _update(self, records: StepRecords) -> None:
         """Apply or drop the checked step, and count it."""
         rank_state = self.rank_state
         rank_state.page.enter(Activity.APPLY, rank_state.state.step)
@@ -275,7 +276,7 @@ class Trainer:
         if has_copied:
             self.generation.share_weights()
 
-    def _record_throughput(self, spent: Clock, records: tuple[MicroBatchRecord, ...]) -> None:
+    def _record_throughput(self, spent: Clock, records: StepRecords) -> None:
         rank_state = self.rank_state
         plan = self.generation.plan
         rank_state.reporting.add_step_time(spent)

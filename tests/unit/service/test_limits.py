@@ -19,6 +19,7 @@ from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, Ran
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import MAX_FRAME, Member, Plan, encode
 from workers.numerics.grid import distances
+from workers.numerics.records import pack_records
 from workers.numerics.state import State, ids_digest
 from workers.rank import weights_hash
 
@@ -40,7 +41,7 @@ def test_the_records_of_a_whole_step_fit_a_message(ranks, micro_batches, metric_
     headers_per_message = distances(ranks)[-1][0]
     metrics = {f"metric_{index:013}": (0.1, 0.1) for index in range(metric_count)}
     record = MicroBatchRecord(MAX_RANKS - 1, 32_767, 0.1, 0.1, ids_digest(np.arange(1)), metrics, LARGEST)
-    records = (record,) * (micro_batches // headers_per_message)
+    records = pack_records([record] * (micro_batches // headers_per_message))
     header = Header(LARGEST, LARGEST, LARGEST, True, b"", records, LARGEST, contribution=sys.maxsize)
     assert len(encode([header] * headers_per_message)) <= MAX_HEADER_BYTES
 

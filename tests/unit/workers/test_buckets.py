@@ -16,6 +16,7 @@ from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import cover, split
 from workers.numerics.rounding import rounded
 
@@ -92,7 +93,7 @@ class Worker:
                 self.sums.on_ready(name)
 
     def finish(self):
-        records = tuple(
+        records = pack_records(
             MicroBatchRecord(micro_batch, 5, 0.0, 3.0, b"", {}) for node in self.mine for micro_batch in range(*node)
         )
         header = Header(0, 0, 1, False, b"", records if self.groups.reports_loss else ())

@@ -28,6 +28,7 @@ from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout, Member, Plan, Restore
 from workers.numerics.flat_buffer import FlatLayout, Floats, aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import split_evenly
 
@@ -131,7 +132,7 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
     def act(rank: Rank, group: Group) -> bytes:
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         begin, end = ranges[rank.rank]
-        records = tuple(
+        records = pack_records(
             MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {})
             for micro_batch in range(begin, min(end, occupied))
         )

@@ -22,13 +22,14 @@ from workers.numerics.clipping import add_squares, condense_squares
 from workers.numerics.digests import NON_FINITE, add_digests, find_block
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.update_stats import LocalStats, UpdateStats
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_monitor import StepMonitor
 from workers.rank.tensor_names import TensorNames
 
 HEADER = Header(0, 0, 1, False, b"", ())
-RECORDS = (MicroBatchRecord(0, 1, 0.5, 1.0, b"", {}),)
+RECORDS = StepRecords(pack_records([MicroBatchRecord(0, 1, 0.5, 1.0, b"", {})]))
 
 
 def gather_in_memory(count, act):

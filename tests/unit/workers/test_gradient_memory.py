@@ -11,6 +11,7 @@ from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.numerics.flat_buffer import lay_out
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import cover
 
 LAYOUT = lay_out([("weight", "gradient", (1 << 18,))])
@@ -26,9 +27,8 @@ def run_step(pool, reduce, reduced, micro_batch_count, mine):
     reduce.begin((0, 0), micro_batch_count, reduced, sums)
     for micro_batch in range(*mine):
         sums.push(micro_batch, "weight", 1.0 + micro_batch)
-    header = Header(
-        0, 0, 1, False, b"", tuple(MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*mine))
-    )
+    records = pack_records(MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*mine))
+    header = Header(0, 0, 1, False, b"", records)
     reduce.finish(reduce.collect(header, micro_batch_count, sums.finish()), reduced)
     pool.release(list(sums.sums.values()))
     reduce.gather_headers(header)

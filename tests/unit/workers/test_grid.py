@@ -65,7 +65,7 @@ def test_state_is_relayed_to_all_lagging_ranks(data: st.DataObject) -> None:
 
 
 def test_the_example_of_the_docs_is_right() -> None:
-    assert len(peers_of(plan(300, Layout()), 17)) == 44
+    assert len(peers_of(plan(300, Layout()), 17)) == 36
 
 
 def test_a_state_that_cannot_reach_a_rank_is_an_error() -> None:

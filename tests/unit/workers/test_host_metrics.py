@@ -23,6 +23,7 @@ from workers.data.evaluation_batches import check_metric_names
 from workers.data.evaluation_outputs import OutputStore, decode_batches, encode_batches
 from workers.data.mixture import NamedParts
 from workers.numerics.metrics import aggregate_metrics
+from workers.numerics.records import StepRecords, pack_records
 from workers.program import Evaluation, Program
 
 BATCH = 4
@@ -50,7 +51,7 @@ def compute(metrics, **options):
     records = evaluate(step, 2, BATCH, (1, 2), store) + evaluate(step, 2, BATCH, (0, 1), store)
     batches = [*decode_batches(memoryview(encode_batches(store.batches)))]
     results = compute_metrics(program.evaluate, batches, 0, lambda: None)
-    return merge_metrics(program.evaluate, aggregate_metrics(records, "eval_"), results)
+    return merge_metrics(program.evaluate, aggregate_metrics(StepRecords(pack_records(records)), "eval_"), results)
 
 
 def start(metrics, monitored=None, **options):

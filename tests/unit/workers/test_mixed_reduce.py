@@ -15,6 +15,7 @@ from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout, Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups, list_dp_replicas
+from workers.numerics.records import pack_records
 from workers.numerics.routes import plan_routes
 from workers.numerics.sampling import split_evenly
 
@@ -42,7 +43,7 @@ def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) 
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         begin, end = (place := find_groups(plan, rank.rank)).micro_batches
         tree = create_all_reduce(plan, group, place, mine, zeros)
-        records = tuple(
+        records = pack_records(
             MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {})
             for micro_batch in range(begin, min(end, occupied))
         )

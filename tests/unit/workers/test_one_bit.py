@@ -17,6 +17,7 @@ from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out, merged
 from workers.numerics.mesh import find_groups
 from workers.numerics.one_bit import MEAN, SHARED, decode_blocks, draw_signs, encode_blocks, identify_blocks, to_blocks
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
 
@@ -147,7 +148,7 @@ def run_step(reduce, layout, groups, step, occupied):
                     diverted[slot.name](micro_batch, slot.name, compute_gradient(slot, micro_batch).reshape(slot.shape))
             else:
                 slot.cut(mine[node])[:] = sum_subtree(slot, node)
-    records = tuple(
+    records = pack_records(
         MicroBatchRecord(micro_batch, 2, 0.5, WEIGHT, bytes(16), {})
         for micro_batch in micro_batches
         if groups.reports_loss

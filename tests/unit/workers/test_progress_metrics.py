@@ -11,6 +11,7 @@ from workers.common.wire.devices import find_peak_flops
 from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Precision
 from workers.data.mixture import Mixture
+from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.sampling import Sampling
 from workers.program import Program
 from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
@@ -23,7 +24,8 @@ def create_metrics(peak=None, **tokens):
 
 
 def record(metrics=(), tokens=None):
-    return (MicroBatchRecord(0, 4, 0.0, 1.0, b"", dict.fromkeys(metrics, (1.0, 1.0)), tokens),)
+    only = MicroBatchRecord(0, 4, 0.0, 1.0, b"", dict.fromkeys(metrics, (1.0, 1.0)), tokens)
+    return StepRecords(pack_records([only]))
 
 
 def test_a_long_job_and_its_branch_report_their_sources_early_and_rarely():

@@ -25,7 +25,7 @@ from workers.common.wire.reports import RankReport, Record
 from workers.data.feed import Feed, to_aligned
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.numerics.flat_buffer import LINE, lay_out, slices
-from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
+from workers.numerics.state import EMPTY, State, ids_digest, pack_sample_ids, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import (
@@ -120,24 +120,24 @@ def test_a_state_is_written_in_place_or_not_at_all() -> None:
 
 
 def test_ledger_depends_on_the_samples_and_their_order() -> None:
-    def fed(*steps: tuple[tuple[int, bytes], ...]) -> bytes:
+    def fed(*steps: list[bytes]) -> bytes:
         mine = state()
         for step in steps:
-            mine.feed(step, ends_epoch=False)
+            mine.feed(pack_sample_ids(step), ends_epoch=False)
         return mine.ledger
 
-    one = ((0, b"x"),)
-    two = ((0, b"y"),)
-    assert len({fed(one, two), fed(two, one), fed(one), fed(((1, b"x"),), two), EMPTY}) == 5
+    one = [b"x"]
+    two = [b"y"]
+    assert len({fed(one, two), fed(two, one), fed(one), fed(one + two), EMPTY}) == 5
 
 
 def test_epoch_ledger_is_reported_and_reset() -> None:
     mine = state()
-    assert mine.feed(((0, b"x"),), ends_epoch=False) is None
-    first = mine.feed(((0, b"y"),), ends_epoch=True)
+    assert mine.feed(b"x", ends_epoch=False) is None
+    first = mine.feed(b"y", ends_epoch=True)
     assert mine.epoch_ledger == EMPTY
-    mine.feed(((0, b"x"),), ends_epoch=False)
-    assert mine.feed(((0, b"y"),), ends_epoch=True) == first
+    mine.feed(b"x", ends_epoch=False)
+    assert mine.feed(b"y", ends_epoch=True) == first
 
 
 def test_the_weights_hash_depends_on_name_type_shape_and_bytes() -> None:

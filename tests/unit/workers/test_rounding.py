@@ -12,6 +12,7 @@ from workers.collectives.reduce import create_all_reduce
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
 from workers.numerics.mesh import find_groups
+from workers.numerics.records import pack_records
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.rounding import pack_bf16, round_to_bf16, unpack_bf16
 
@@ -68,7 +69,7 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
         place = find_groups(rank.plan, rank.rank)
         result = LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, aligned_zeros)
-        records = tuple(
+        records = pack_records(
             MicroBatchRecord(micro_batch, 3, 0.5, 3.0, b"", {}) for micro_batch in range(*place.micro_batches)
         )
         totals = tree.collect(Header(0, 0, 1, False, b"", records), MICRO_BATCHES, sums_of(*place.micro_batches))

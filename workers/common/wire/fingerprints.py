@@ -86,7 +86,8 @@ def list_digest_changes(texts: Iterable[str], *, is_from_device: bool) -> list[s
 
 def pack_digests(digests: Iterable[int]) -> bytes:
     """Concatenate the low bits of digests."""
-    return b"".join(ITEM.pack(digest & 0xFFFFFFFF) for digest in digests)
+    low_bits = [digest & 0xFFFFFFFF for digest in digests]
+    return struct.pack(f"<{len(low_bits)}I", *low_bits)
 
 
 def list_unequal(one: bytes, other: bytes) -> list[int]:

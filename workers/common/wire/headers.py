@@ -24,6 +24,14 @@ class MicroBatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Listed only under a loss scale, where a non-finite sample would pass for an overflow."""
 
 
+class PackedRecords(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A rank's records that have the same metrics, as rows of numbers (workers/numerics/records.py)."""
+
+    form: bytes
+    """The metrics' names. They stay encoded, because most ranks send the same."""
+    rows: bytes
+
+
 class PendingSave(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A pinned checkpoint that may not be published yet (workers/rank/save_queue.py)."""
 
@@ -60,7 +68,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """In a step's all-reduce, whether the rank requests a checkpoint after this step. Otherwise the caller's flag."""
     state: bytes
     """The digest of its state, when a generation begins."""
-    records: tuple[MicroBatchRecord, ...]
+    records: tuple[PackedRecords, ...]
     saved: int = -1
     """The latest checkpointed step known to the rank."""
     is_summed: bool = False
