@@ -8,6 +8,7 @@ from typing import Any
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import TiedWeight
+from workers.common.collector import pause_collector
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
@@ -86,7 +87,7 @@ class BlockProgram:
         self.optimizers = OptimizerSharder(program, unsharded)
         for name, item in store.parameters.items():
             set_trained(item, name in self.optimizers.trained)
-        with sharing_load_operator():  # each storage is a parameter
+        with sharing_load_operator(), pause_collector():  # each storage is a parameter
             self._select_half_storage(self._initial)
         store.stacks = list_frozen_stacks(structure.cells)
 

@@ -420,9 +420,9 @@ class ForwardPass:
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
-        held = (item for item in parameters if item.name in self.blocks.store.arrays)
-        names = (item.name for item in held if not needs_upcast(item))  # upcasting.py checks those
-        constant = (name for name in names if name not in self.blocks.buffers and name not in self.blocks.keys)
+        names = (item.name for item in parameters if not needs_upcast(item))  # upcasting.py checks those
+        held = (name for name in names if name in self.blocks.store.arrays)
+        constant = (name for name in held if name not in self.blocks.buffers and name not in self.blocks.keys)
         self._watched.add({name: self.blocks.store.arrays[name] for name in constant})
 
     def _watch_assigned(self, target: Tensor) -> None:

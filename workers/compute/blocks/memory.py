@@ -151,7 +151,8 @@ class ParameterStore:
     def use_half_storage(self, name: str, dtype: str, read_type: str = "float32") -> None:
         """Store a parameter, which has no memory yet, in a 16-bit type. The parameter itself gets `read_type`."""
         item = self.parameters[name]
-        self._bind(name, borrow(get_placeholders().view(item.shape, read_type)))
+        if to_numpy_type(item.dtype) != read_type:
+            self._bind(name, borrow(get_placeholders().view(item.shape, read_type)))
         self.half_stored[name] = dtype
         attach_storage(item, is_upcast=read_type != dtype)
         self._bind(name, borrow(self.make_placeholder(name)))

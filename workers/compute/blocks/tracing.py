@@ -17,6 +17,7 @@ import xxhash
 from mindspore import Parameter, Tensor, bfloat16, float32, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.collector import pause_collector
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.progress import STARTUP
@@ -321,8 +322,9 @@ def _is_generated(weight: Tensor) -> bool:
 
 def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> Traced:
     """Trace a micro-batch at least twice. Raise ProgramError if the results differ or depend on earlier passes."""
-    for block in blocks.structure.list_called():
-        _ = block.initial_state  # takes the cached snapshot before any pass runs
+    with pause_collector():
+        for block in blocks.structure.list_called():
+            _ = block.initial_state  # takes the cached snapshot before any pass runs
     with blocks.structure.state.restoring() as initial:
         first = run_trace(blocks, batch, weights)
         digest = first.digest.hexdigest()
@@ -474,7 +476,7 @@ def run_trace(
     mode = nullcontext() if tracing.is_training else blocks.network.evaluating()
     with substituting_weights(blocks, weights), mode:
         for name, item in blocks.store.parameters.items():
-            is_tracked = item.is_floating_point() and name not in blocks.buffers and not has_half_storage(item)
+            is_tracked = not has_half_storage(item) and name not in blocks.buffers and item.is_floating_point()
             autograd.track(item, is_tracked)
         tracing.run()
         tracing.check_side_effects()

@@ -45,7 +45,13 @@ def takes_half_weights(cell: nn.Cell) -> bool:
 
 def attach_storage(parameter: Parameter, *, is_upcast: bool = True) -> None:
     """Give a parameter half storage. The caller binds `get_storage(parameter)` to 16-bit memory."""
-    parameter.muster_storage = Parameter(Tensor(0.0), parameter.name, requires_grad=False) if is_upcast else None
+    parameter.muster_storage = _create_storage(parameter.name) if is_upcast else None
+
+
+def _create_storage(name: str) -> Parameter:
+    storage = Parameter(np.zeros(1, np.float32), name, requires_grad=False)  # from a Tensor, it takes twice as long
+    storage.muster_trained = False  # see `needs_gradient`
+    return storage
 
 
 def has_half_storage(tensor: Tensor) -> bool:
@@ -60,7 +66,8 @@ def needs_upcast(tensor: Tensor) -> bool:
 
 def get_storage(parameter: Parameter) -> Parameter:
     """Return the parameter that holds the values, which is the given one unless that needs an upcast."""
-    return parameter.muster_storage if needs_upcast(parameter) else parameter
+    storage = getattr(parameter, "muster_storage", None)
+    return parameter if storage is None else storage
 
 
 def upcast_into(stored: Value, out: Value) -> None:

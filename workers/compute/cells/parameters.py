@@ -58,7 +58,8 @@ def set_trained(parameter: Parameter, is_trained: bool) -> None:
 
 def needs_gradient(source: Any) -> bool:
     """Return whether a parameter is trained, or whether a variable depends on one that is."""
-    return bool(getattr(source, "muster_trained", source.requires_grad))
+    is_trained = getattr(source, "muster_trained", None)
+    return bool(source.requires_grad if is_trained is None else is_trained)  # a parameter's own flag is slow to read
 
 
 @contextmanager

@@ -20,6 +20,8 @@ __all__ = ["InitialWeights", "defer_initialization"]
 
 Source = Callable[[Array], None]
 READER_THREADS = 2
+MIN_THREADED_BYTES = 64 << 10
+"""Reading a smaller tensor takes less time than passing it to a thread."""
 
 
 class InitialWeights:
@@ -63,7 +65,8 @@ class InitialWeights:
         with STARTUP.track("loading", sum(out.nbytes for _, out in targets)):
             for target in targets:
                 parameter, array = target
-                if isinstance(self._sources[id(parameter)], FileSource) and not isinstance(array, DeviceArray):
+                is_large_on_host = not isinstance(array, DeviceArray) and array.nbytes >= MIN_THREADED_BYTES
+                if is_large_on_host and isinstance(self._sources[id(parameter)], FileSource):
                     from_files.append(target)
                 else:
                     self._fill_and_report(target)
