@@ -3,11 +3,13 @@
 No single machine can run that job, so each level keeps some of its dimensions and simulates the rest. All levels run
 Muster's own code on real contents.
 
-**Real ranks.** At least 34 rank processes, and as many as fit the memory, run the fine-tuning recipe with LoRA and
-tensor-parallel degree 2, in eager mode. The model has Qwen3-30B-A3B's 48 layers of 128 experts, with a width of 8 and
-3 tokens per sample. In four steps, two ranks are killed, a new replica joins, the killed ranks' peers form another, and
-the job shrinks. The final weights must equal one rank's. A local run takes the place of the controller and the hosts,
-and the conformance check is off.
+**Real ranks.** 34 ranks, or with `--full` as many as fit the memory, and two replacements run the fine-tuning recipe as
+processes in eager mode, with tensor-parallel degree 2 and LoRA on the default projections. The model has the 18,867
+tensors of Qwen3-30B-A3B, but in 12 layers of 521 experts instead of 48 of 128, with a width of 8. A step has one sample
+of 3 tokens per replica. Each of the four steps runs in another generation: a rank is killed and a new replica joins, a
+second is killed as a checkpoint begins and the two orphaned peers form a replica, and the job shrinks by that replica.
+The final weights and the sample ledger must equal one rank's. A local run takes the place of the controller and the
+hosts, and the conformance check is off.
 
 **Protocol.** Up to 1,024 members run a rank's own session and training loop over loopback connections: the rendezvous,
 three steps, a regroup after one member is killed and replaced, a checkpoint, and the final hash. They have the recipe's
@@ -45,8 +47,9 @@ def main() -> int:
     parser.add_argument("--only", choices=LEVELS, nargs="+", help="run only these levels")
     options = parser.parse_args()
     report = Report("rehearsal", ("level", "measurement", "result"))
-    for level in options.only or LEVELS:
-        LEVELS[level](report)
+    levels = LEVELS | {"ranks": real_ranks.measure_most} if options.full else LEVELS
+    for level in options.only or levels:
+        levels[level](report)
     return report.end(options.check)
 
 

@@ -1,12 +1,15 @@
-"""The Real ranks level: rank processes fine-tune a narrow model with the tensors of Qwen3-30B-A3B.
+"""The Real ranks level: rank processes fine-tune a narrow model with the tensor count of Qwen3-30B-A3B.
 
 `workers.local` takes the place of the controller and the hosts.
 """
 
 import json
 import os
+import sys
 import tempfile
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -27,7 +30,7 @@ TENSOR = 2
 """The tensor-parallel degree, and so the ranks of a replica."""
 MIN_RANKS = 34
 """The fewest ranks that use the hierarchical all-reduce."""
-RANK_BYTES = 400 << 20
+RANK_BYTES = 350 << 20
 """The private memory of a rank with all tensors."""
 RESERVED_BYTES = 2 << 30
 VOCABULARY = 16
@@ -40,11 +43,14 @@ EVENTS = 1, 2, None
 
 @dataclass(frozen=True)
 class Size:
-    """The ranks that train at once, and the model. Two further processes replace the first failure."""
+    """The ranks that train at once, and the model. Two further processes replace the first failure.
 
-    ranks: int
-    layers: int = 48
-    experts: int = 128
+    The default has as many tensors as 48 layers of 128 experts. A pass takes time for each layer, however narrow.
+    """
+
+    ranks: int = MIN_RANKS
+    layers: int = 12
+    experts: int = 521
 
 
 @dataclass(frozen=True)
@@ -57,27 +63,29 @@ class Run:
     private_bytes: float
 
 
-def count_fitting_ranks() -> int:
-    """Return the most ranks that fit the available memory, and at least MIN_RANKS."""
+def measure_most(report: Report) -> None:
+    """Run the level with the most ranks that fit the available memory, and at least MIN_RANKS."""
     processes = (psutil.virtual_memory().available - RESERVED_BYTES) // RANK_BYTES
-    return max(MIN_RANKS, int(processes // TENSOR - 1) * TENSOR)
+    measure(report, Size(max(MIN_RANKS, int(processes // TENSOR - 1) * TENSOR)))
 
 
 def measure(report: Report, size: Size | None = None, servers: ForkServers | None = None) -> None:
-    """Train on many ranks through two kills and a rescale, and then on one. By default, the ranks fill the memory."""
-    size = size or Size(count_fitting_ranks())
+    """Train on many ranks through two kills and a rescale, and on one rank."""
+    size = size or Size()
     with tempfile.TemporaryDirectory(prefix="muster-rehearsal-") as name:
         folder = Path(name)
         servers = servers or ForkServers(folder, timedelta(seconds=5))
         spec = write_job(folder, size)
-        many = train_with_failures(spec, size.ranks, folder / "many", servers)
-        alone = train_alone(spec, folder / "alone", servers)
+        with training_alone(spec, folder / "alone", servers) as reference:
+            many = train_with_failures(spec, size.ranks, folder / "many", servers)
+            show_progress("the ranks have finished; waiting for the one-rank reference")
+            alone = collect_results(reference, 1, [0])
 
     report.row(LEVEL, "processes, and the model's tensors", f"{size.ranks + TENSOR}, {len(list_shapes(size)):,}")
     report.row(LEVEL, "CPU time of a rank's startup, s", many.startup_seconds)
     report.row(LEVEL, "CPU time of a rank's step, s", many.step_seconds)
     report.row(LEVEL, "private memory of a rank, MB", many.private_bytes / 1e6)
-    outcomes = {(result.weights_sha256, result.ledger) for result in (*many.results, *alone.results)}
+    outcomes = {(result.weights_sha256, result.ledger) for result in (*many.results, *alone)}
     hashes = ", ".join(sorted(weights[:12] for weights, _ in outcomes))
     report.goal("real ranks end with one rank's hash, after two kills and a rescale", hashes, len(outcomes) == 1)
 
@@ -110,20 +118,21 @@ def write_job(folder: Path, size: Size) -> dict[str, Any]:
     return spec | {"steps": STEPS, "shards": replicas, "shard_batch": 1, "ranks": {"max": size.ranks}}
 
 
-def train_alone(spec: dict[str, Any], scratch: Path, servers: ForkServers) -> Run:
-    """Train on one rank without failures."""
-    run = LocalRun(spec, PROGRAM, 1, scratch, servers, started=0)
+@contextmanager
+def training_alone(spec: dict[str, Any], scratch: Path, servers: ForkServers) -> Iterator[LocalRun]:
+    """Train on one rank without failures, concurrently with the enclosed code."""
+    run = LocalRun(spec, PROGRAM, 1, scratch, servers)
     try:
-        startup_seconds, private_bytes = start_ranks(run, 1)
+        run.wait_all(("ready",))
         run.send_plan(1)
-        return Run(collect_results(run, 1, [0]), startup_seconds, measure_step(run), private_bytes)
+        yield run
     finally:
         run.end()
 
 
 def train_with_failures(spec: dict[str, Any], ranks: int, scratch: Path, servers: ForkServers) -> Run:
     """Train for one step in each of four generations, and save a checkpoint after the second step."""
-    changes = {"layout": {"tensor": TENSOR}, "checkpoint": {"every_steps": 2}}
+    changes = {"layout": {"tensor": TENSOR}, "checkpoint": {"every_steps": 2, "every_seconds": 0}}
     spec = spec | changes | {"params": spec["params"] | {"events": EVENTS}}
     run = LocalRun(spec, PROGRAM, ranks, scratch, servers, started=0)
     try:
@@ -133,9 +142,9 @@ def train_with_failures(spec: dict[str, Any], ranks: int, scratch: Path, servers
         train_until_kill(run, 2, range(2, ranks + TENSOR))
         # The peers of the killed ranks form a replica, although they have states of different steps.
         staying = range(4, ranks + TENSOR)
-        run.send_plan(3, [*staying, 0, 3])
+        send_plan(run, 3, [*staying, 0, 3])
         run.wait_all(("training",), 3, [*staying, 0, 3])
-        run.send_plan(4, staying, leaving=[0, 3])
+        send_plan(run, 4, staying, leaving=[0, 3])
         return Run(collect_results(run, 4, staying), startup_seconds, measure_step(run), private_bytes)
     finally:
         run.end()
@@ -149,15 +158,27 @@ def start_ranks(run: LocalRun, count: int) -> tuple[float, float]:
         for _ in range(min(os.cpu_count() or 1, count - len(run.ranks))):
             run.add()
         run.wait_all(("ready",))
+        show_progress(f"{len(run.ranks)} of {count} processes are ready")
     processes = [psutil.Process(rank.report.pid) for rank in run.ranks]
     seconds = median([sum(process.cpu_times()[:2]) for process in processes])
     return seconds, median([process.memory_full_info().uss for process in processes])
 
 
+def send_plan(run: LocalRun, generation: int, hosts: Sequence[int], leaving: Sequence[int] = ()) -> None:
+    """Start a generation."""
+    show_progress(f"generation {generation} starts on {len(hosts)} of the processes")
+    run.send_plan(generation, hosts, leaving)
+
+
+def show_progress(text: str) -> None:
+    """Print a line with the time, so that a stall can be told from a slow run."""
+    print(f"{time.strftime('%X')} {LEVEL}: {text}", file=sys.stderr, flush=True)
+
+
 def train_until_kill(run: LocalRun, generation: int, hosts: Sequence[int]) -> None:
     """Start a generation, and wait until all survivors have noticed the kill that ends it."""
     victim = EVENTS[generation - 1]
-    run.send_plan(generation, hosts)
+    send_plan(run, generation, hosts)
     run.wait_all(("parked",), generation, [host for host in hosts if host != victim])
     reports = [run.ranks[host].report for host in hosts]
     if all(report.state == "parked" for report in reports):

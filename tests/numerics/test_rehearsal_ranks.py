@@ -10,7 +10,8 @@ pytestmark = pytest.mark.mindspore
 
 
 def test_lora_on_experts_survives_kills_and_a_rescale(monkeypatch):
-    assert len(list_shapes(Size(34))) == 18_867, "the tensors in the files of Qwen3-30B-A3B"
+    qwen = Size(layers=48, experts=128)
+    assert len(list_shapes(Size())) == len(list_shapes(qwen)) == 18_867, "the tensors in the files of Qwen3-30B-A3B"
     monkeypatch.setattr("workers.numerics.grid.MAX_MESH", 1)  # the hierarchical all-reduce
     report = Report("rehearsal", ())
     measure(report, Size(ranks=4, layers=1, experts=16), SERVERS)
