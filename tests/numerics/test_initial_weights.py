@@ -191,7 +191,8 @@ def test_invalid_bindings_are_refused():
             bind_weight("second", parameters, 0)
 
 
-def test_parallel_loading_fills_every_parameter_and_raises_read_errors(tmp_path):
+def test_parallel_loading_fills_every_parameter_and_raises_read_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr("workers.compute.loading.initialization.MIN_THREADED_BYTES", 0)
     network = build_chain(7)
     path = tmp_path / "a.safetensors"
     save_file({f"{index}.weight": np.full((3, 5), index, np.float32) for index in range(7)}, path)
