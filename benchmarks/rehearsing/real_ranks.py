@@ -4,7 +4,6 @@
 """
 
 import json
-import os
 import sys
 import tempfile
 import time
@@ -32,7 +31,9 @@ MIN_RANKS = 34
 """The fewest ranks that use the hierarchical all-reduce."""
 RANK_BYTES = 350 << 20
 """The private memory of a rank with all tensors."""
-RESERVED_BYTES = 2 << 30
+RESERVED_BYTES = 3 << 30
+STARTUP_BATCH = 6
+"""The ranks that start between two checks of the free memory."""
 VOCABULARY = 16
 WIDTH = 8
 TOKENS = 3
@@ -151,11 +152,11 @@ def train_with_failures(spec: dict[str, Any], ranks: int, scratch: Path, servers
 
 
 def start_ranks(run: LocalRun, count: int) -> tuple[float, float]:
-    """Start one rank per core at a time, while memory is left. Return a rank's CPU seconds and private bytes."""
+    """Start a few ranks at a time, while memory is left. Return a rank's CPU seconds and private bytes."""
     while len(run.ranks) < count:
-        if psutil.virtual_memory().available < RESERVED_BYTES // 2:
+        if psutil.virtual_memory().available < STARTUP_BATCH * RANK_BYTES:
             raise MemoryError(f"only {len(run.ranks)} of {count} ranks fit this machine's memory")
-        for _ in range(min(os.cpu_count() or 1, count - len(run.ranks))):
+        for _ in range(min(STARTUP_BATCH, count - len(run.ranks))):
             run.add()
         run.wait_all(("ready",))
         show_progress(f"{len(run.ranks)} of {count} processes are ready")
