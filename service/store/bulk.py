@@ -19,7 +19,7 @@ from service.store.engine import reading, writing
 from service.store.fingerprints import discard_fingerprints, put_fingerprints
 from service.store.lease import writing_as_leader
 from service.store.logs import put_lines
-from service.store.points import add_points, discard_points, read_packed_rows, select_unpacked
+from service.store.points import add_points, discard_points
 from service.store.rows import columns_of
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Record
@@ -85,24 +85,8 @@ class BulkStore:
 
     def _put_points(self, job: str, records: Sequence[Record], now: datetime) -> list[Event]:
         metrics = [record for record in records if record.kind in ("metric", "reading")]
-        # All ranks report the same points: the first of each is stored, and the others are compared with it.
-        events: list[Event] = []
         with writing(self._bulk) as connection:
-            known = _load_stored_points(connection, job, metrics)
-            fresh: list[dict[str, Any]] = []
-            for record in metrics:
-                key = (record.name, record.step)
-                value = _to_stored_value(record.value)
-                if key not in known:
-                    known[key] = value
-                    names = {"name": record.name, "step": record.step}
-                    fresh.append(names | {"value": value, "generation": record.generation, "at": now})
-                elif known[key] != value and record.kind == "metric":
-                    values = {"name": record.name, "value": repr(record.value), "stored": repr(known[key])}
-                    text = Reason.of("diverges", step=record.step, generation=record.generation, **values)
-                    events.append(Event("DIVERGENCE", text))
-            if fresh:
-                add_points(connection, job, fresh)
+            events = _put_metrics(connection, job, metrics, now) if metrics else []
             return events + put_fingerprints(connection, job, records)
 
     def rewind(self, job: str, step: int) -> None:
@@ -136,19 +120,23 @@ def _to_stored_value(value: float) -> float | None:
     return value if abs(value) < INFINITE_FROM else math.copysign(math.inf, value)
 
 
-def _load_stored_points(
-    connection: Connection, job: str, metrics: Sequence[Record]
-) -> dict[tuple[str, int], float | None]:
-    if not metrics:
-        return {}
-    low = min(item.step for item in metrics)
-    high = max(item.step for item in metrics)
-    names = {item.name for item in metrics}
-    known = {(row.name, row.step): row.value for row in connection.execute(select_unpacked(job, names, low, high))}
-    if any((item.name, item.step) not in known for item in metrics):
-        packed = read_packed_rows(connection, job, names, low, high)
-        known |= {(row["name"], row["step"]): row["value"] for row in packed}
-    return known
+def _put_metrics(connection: Connection, job: str, metrics: Sequence[Record], now: datetime) -> list[Event]:
+    """Store the first report of each point, and compare the others with it. Several ranks report the same points."""
+    values = [_to_stored_value(record.value) for record in metrics]
+    first: dict[tuple[str, int], dict[str, Any]] = {}
+    for record, value in zip(metrics, values, strict=True):
+        row = {"name": record.name, "step": record.step, "value": value, "generation": record.generation, "at": now}
+        first.setdefault((record.name, record.step), row)
+    stored = add_points(connection, job, list(first.values()))
+    events = []
+    for record, value in zip(metrics, values, strict=True):
+        key = record.name, record.step
+        known = stored[key] if key in stored else first[key]["value"]
+        if known != value and record.kind == "metric":
+            details = {"name": record.name, "value": repr(record.value), "stored": repr(known)}
+            text = Reason.of("diverges", step=record.step, generation=record.generation, **details)
+            events.append(Event("DIVERGENCE", text))
+    return events
 
 
 def _put_epoch(connection: Connection, job: str, record: Record) -> list[Event]:

@@ -9,9 +9,9 @@ import json
 import os
 import sqlite3
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from threading import Lock
 from typing import Any, Literal, TypeVar
@@ -30,6 +30,7 @@ from sqlalchemy.exc import OperationalError
 from service.errors import Conflict, StoreUnavailable, StoreUnwritable
 from service.store.mounts import refuse_misplaced, require_local_filesystem
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
+from service.store.utc import Utc
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import probe_disk
 
@@ -180,15 +181,31 @@ def autocommit(engine: Engine) -> Iterator[Connection]:
 
 
 def insert_many(connection: Connection, table: sa.Table, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Bulk-insert rows with identical columns. PostgreSQL uses COPY, since its driver is slow on long statements."""
-    if connection.dialect.name == "sqlite":
-        connection.execute(sa.insert(table), rows)
+    """Bulk-insert rows with identical columns. They bypass SQLAlchemy's types, which cost more than the insertion.
+
+    PostgreSQL uses COPY, since its driver is slow on long statements.
+    """
+    columns = {name: [row[name] for row in rows] for name in rows[0]}
+    target = f"{table.name} ({', '.join(columns)})"
+    if connection.dialect.name == "postgresql":
+        _copy_rows(connection, f"COPY {target} FROM STDIN", zip(*columns.values(), strict=True))
         return
-    names = list(rows[0])
+    for name, values in columns.items():
+        if isinstance(table.c[name].type, Utc):
+            to_text: Any = table.c[name].type.dialect_impl(connection.dialect).bind_processor(connection.dialect)
+            columns[name] = list(map(cache(to_text), values))
+    statement = f"INSERT INTO {target} VALUES ({', '.join('?' * len(columns))})"  # noqa: S608
+    connection.exec_driver_sql(statement, list(zip(*columns.values(), strict=True)))
+
+
+def _copy_rows(connection: Connection, statement: str, rows: Iterable[Sequence[Any]]) -> None:
     raw: Any = connection.connection.cursor()
-    with raw.copy(f"COPY {table.name} ({', '.join(names)}) FROM STDIN") as copy:
-        for row in rows:
-            copy.write_row([row[name] for name in names])
+    try:
+        with raw.copy(statement) as copy:
+            for row in rows:
+                copy.write_row(row)
+    except connection.dialect.loaded_dbapi.OperationalError as error:  # such as a full disk
+        raise OperationalError(statement, None, error) from error
 
 
 def shrink_file(engine: Engine) -> bool:

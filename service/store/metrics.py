@@ -16,13 +16,14 @@ from sqlalchemy import Connection
 from service.store.bulk_tables import blocks, points
 from service.store.points import (
     PARTS,
+    SELECT_UNPACKED,
     STEPS_PER_BLOCK,
+    bind_steps,
     match_blocks,
     match_metrics,
     read_packed,
     read_packed_rows,
     read_points,
-    select_unpacked,
     summarize_packed,
 )
 from service.store.repository import Rows
@@ -130,8 +131,8 @@ def _list_points(
     first, last = span
     if limit is not None:
         last = _find_page_end(connection, job, names, span, limit)
-    unpacked = select_unpacked(job, names, first, last).order_by(points.c.step, points.c.name).limit(limit)
-    rows: Rows = [dict(row) for row in connection.execute(unpacked).mappings()]
+    unpacked = SELECT_UNPACKED.order_by(points.c.step, points.c.name).limit(limit)
+    rows: Rows = [dict(row) for row in connection.execute(unpacked, bind_steps(job, names, first, last)).mappings()]
     rows += read_packed_rows(connection, job, names, first, last)
     rows.sort(key=itemgetter("step", "name"))
     return [row | {"value": math.nan} if row["value"] is None else row for row in rows[:limit]]
@@ -182,7 +183,8 @@ def _list_buckets(connection: Connection, job: str, names: Sequence[str], span: 
         summaries.append(inner.where(blocks.c.number > low, blocks.c.number < high))
     unpacked = [_select_points_as_blocks(job, names, *each) for each in raw_spans]
     sums = _select_sums(job, sa.union_all(*summaries, *unpacked).subquery(), begin, width)
-    parts: Rows = [dict(row) for row in connection.execute(sums).mappings()]
+    columns = sums.selected_columns.keys()
+    parts: Rows = [dict(zip(columns, row, strict=True)) for row in connection.execute(sums).all()]
     for each in raw_spans:
         for name, packed in read_packed(connection, job, names, *each):
             parts += summarize_packed(name, packed, begin, width)

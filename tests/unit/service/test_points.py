@@ -2,11 +2,13 @@
 
 import math
 import random
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
 
+from service.errors import StoreUnwritable
 from service.store import points as stored
 from service.store.bulk import BulkStore
 from service.store.bulk_tables import blocks, points
@@ -15,6 +17,7 @@ from service.store.lease import new_term
 from service.store.metrics import Series, count_points, find_last_value, find_latest, find_points
 from tests.builders import NOW, at
 from tests.databases import Databases
+from tests.eventually import eventually
 from workers.common.wire.reports import Record
 
 INTERVALS = {"loss": 1, "rate": 7, "eval": 600}
@@ -142,3 +145,44 @@ def test_a_page_of_points_does_not_read_the_later_blocks(metrics, monkeypatch):
     monkeypatch.setattr(stored, "_decode", lambda data: decoded.append(data) or decode(data))
     assert len(metrics.read(find_points, Series("loss", 100, limit=200))) == 200
     assert len(decoded) == 2
+
+
+def test_non_finite_values_are_the_same_once_packed(metrics):
+    values = [math.inf, -math.inf, math.nan, 1e300, 5e-324]
+    records = [Record("metric", 1, step, "loss", value) for step, value in enumerate(values)]
+    answers = []
+    for more in ([], [Record("metric", 1, 600, "loss", 1.0), Record("metric", 1, 300, "loss", 1.0)]):
+        assert metrics.store.keep("j", records + more, NOW) == []
+        assert metrics.store.keep("j", records, NOW) == []
+        answers.append([metrics.read(find_points, Series(until=9, buckets=buckets)) for buckets in (None, 1)])
+    assert metrics.count_rows() == 1
+    assert str(answers[0]) == str(answers[1])
+    assert [str(row["value"]) for row in answers[1][0]] == ["inf", "-inf", "nan", "inf", "5e-324"]
+
+
+@pytest.mark.postgres
+def test_a_deposed_controller_and_its_successor_store_each_point_once(tmp_path, postgres):
+    waiting = sa.text("SELECT count(*) FROM pg_locks WHERE NOT granted")
+    with closing(Metrics(tmp_path, postgres.fresh())) as metrics, ThreadPoolExecutor(1) as pool:
+        metrics.add(range(1, 250))
+        with writing(metrics.bulk_engine) as connection:
+            rows = [{"name": "loss", "step": step, "value": 0.5, "generation": 1, "at": NOW} for step in (251, 256)]
+            stored.add_points(connection, "j", rows)
+            metrics.expected |= {(row["step"], "loss"): row for row in rows}
+            events = pool.submit(metrics.add, range(250, 260))
+            eventually(lambda: connection.scalar(waiting))
+        assert [event.kind for event in events.result()] == ["DIVERGENCE"] * 2
+        metrics.check()
+
+
+@pytest.mark.postgres
+def test_a_full_disk_is_reported_as_an_outage(tmp_path, postgres):
+    refuse = """
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER refuse BEFORE INSERT ON points EXECUTE FUNCTION refuse()
+    """
+    with closing(Metrics(tmp_path, postgres.fresh())) as metrics:
+        with writing(metrics.bulk_engine) as connection:
+            connection.exec_driver_sql(refuse)
+        with pytest.raises(StoreUnwritable):
+            metrics.add([1])
