@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from operator import itemgetter
 from typing import Any
 
@@ -196,17 +197,34 @@ def _list_buckets(connection: Connection, job: str, names: Sequence[str], span: 
 
 def _build_bucket(parts: Rows) -> dict[str, Any]:
     """Combine the summaries of a bucket, which are ordered by their last step, and compute its mean."""
-    with_values = [part for part in parts if part["valued"]]
-    valued = sum(part["valued"] for part in with_values)
-    count = sum(part["count"] for part in parts)
-    low = min((part["least"] for part in with_values), default=math.nan)
-    high = max((part["most"] for part in with_values), default=math.nan)
+    whole = reduce(_join_parts, parts)
+    valued = whole["valued"]
+    low, high = (whole["least"], whole["most"]) if valued else (math.nan, math.nan)
     # SQLite sums inf and -inf to NULL, so the totals are only used if all values are finite.
     is_finite = math.isfinite(low) and math.isfinite(high)
-    mean = sum(part["total"] for part in with_values) / valued if is_finite else low + high
-    end = parts[-1]
-    place = {"name": end["name"], "first": min(part["first"] for part in parts), "step": end["last"], "at": end["at"]}
-    return place | {"min": low, "max": high, "mean": mean, "count": count, "nan_count": count - valued}
+    return {
+        "name": whole["name"],
+        "first": whole["first"],
+        "step": whole["last"],
+        "at": whole["at"],
+        "min": low,
+        "max": high,
+        "mean": whole["total"] / valued if is_finite else low + high,
+        "count": whole["count"],
+        "nan_count": whole["count"] - valued,
+    }
+
+
+def _join_parts(earlier: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+    with_values = [part for part in (earlier, later) if part["valued"]]
+    return later | {
+        "first": min(earlier["first"], later["first"]),
+        "least": min((part["least"] for part in with_values), default=None),
+        "most": max((part["most"] for part in with_values), default=None),
+        "total": sum(part["total"] or 0.0 for part in with_values),
+        "valued": earlier["valued"] + later["valued"],
+        "count": earlier["count"] + later["count"],
+    }
 
 
 def _select_sums(job: str, parts: sa.Subquery, begin: int, width: int) -> sa.Select[Any]:

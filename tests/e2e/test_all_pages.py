@@ -268,7 +268,9 @@ def test_a_branch_shows_its_tokens_its_sources_and_its_parents_curve(site, visit
 
     loss = page.locator(".chart").first
     assert loss.evaluate(READ_CURVES) == [["qwen3-8b-trunk", 1, 300], ["qwen3-8b-cooldown", BRANCH_STEP + 1, 240]]
-    assert loss.evaluate("chart => chart.layout.shapes.map(({ x0 }) => x0)") == [BRANCH_STEP]
+    assert loss.evaluate("chart => chart.layout.shapes.map(({ path }) => path)") == [
+        f"M{BRANCH_STEP},0L{BRANCH_STEP},1"
+    ]
     sources = page.get_by_role("img", name=by_source)
     curves = sources.evaluate(READ_CURVES)
     assert len(curves) == 8

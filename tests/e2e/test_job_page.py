@@ -53,8 +53,16 @@ def test_the_ranks_of_a_large_job_share_one_lane_of_the_timeline(tabs, tmp_path)
         known = stores.jobs.load(job)
         started = replace(known.snapshot.job, phase=Phase.RUNNING, generation=1)
         stores.jobs.commit(known, Decision(started, live(hosts=tuple(range(1024)), from_step=0), ()), utc_now())
+        ranks = [RankRow(rank, rank, 1, rank, rank + 1, "a", 7, "training") for rank in range(1024)]
+        stores.jobs.show_ranks(job, [*ranks, RankRow(1024, None, 1, None, None, "a", 8, "starting")])
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#timeline rect")).to_have_text([re.compile("1024 ranks")])
+        numbers = page.locator("#ranks tbody td:first-child")
+        expect(numbers).to_have_count(64)
+        page.locator("#ranks-page").select_option("Rank 960–1023")
+        expect(numbers.last).to_have_text("1023")
+        page.locator("#ranks-page").select_option(index=16)
+        expect(page.locator("#ranks tbody td:last-child")).to_have_text(["8"])
 
 
 def test_the_branch_dialog_shows_the_checkpoint_before_it_submits(tabs, tmp_path, monkeypatch):

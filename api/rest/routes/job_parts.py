@@ -1,5 +1,6 @@
 """Read-only endpoints for a job's ranks, generations, events, metrics, logs, checkpoints and other lists."""
 
+import math
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Query
@@ -82,7 +83,8 @@ def metrics(
 
 
 def _encode_floats(row: dict[str, Any]) -> dict[str, Any]:
-    numbers, texts = split_non_finite({key: row[key] for key in FLOATS if key in row})
+    values = {key: row[key] for key in FLOATS if key in row}
+    numbers, texts = ({}, {}) if all(map(math.isfinite, values.values())) else split_non_finite(values)
     return row | numbers | {"non_finite": texts}
 
 

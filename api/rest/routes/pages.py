@@ -1,6 +1,5 @@
 """Web UI routes: HTML pages and static files. Pages contain no job data; their scripts call the public REST API."""
 
-import importlib.resources
 import json
 from functools import cache
 from pathlib import Path
@@ -113,14 +112,13 @@ def pretrain_page(request: Request) -> HTMLResponse:
 
 @files.get("/static/{name}")
 def static(name: str) -> FileResponse:
-    """Serve a static file, or plotly.js from the plotly package."""
-    if name == "plotly.min.js":
-        path = Path(str(importlib.resources.files("plotly") / "package_data" / name))
-        return FileResponse(path, headers={"Cache-Control": "max-age=86400"})
+    """Serve a static file. Browsers keep Plotly for a day, because it is large."""
     paths = {path.name: path for path in (WEB / "static").iterdir()}
     if name not in paths:
         raise Problem(404, Reason.of("file_not_found", file=name[:80]))
-    return FileResponse(paths[name], headers={"Cache-Control": "no-cache"})
+    return FileResponse(
+        paths[name], headers={"Cache-Control": "max-age=86400" if name == "plotly.min.js" else "no-cache"}
+    )
 
 
 async def handle_not_found(request: Request, error: Exception) -> Response:

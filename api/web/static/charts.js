@@ -27,14 +27,15 @@ const MAX_DOTS = 100;
 const NON_FINITE_HEIGHTS = { inf: 0.96, nan: 0.5, "-inf": 0.04 };
 const charts = new Map();
 // Adding a chart makes the others narrower: each is redrawn in its new width.
-const widths = new ResizeObserver((entries) => entries.forEach(({ target }) => "data" in target && target.clientWidth && Plotly.Plots.resize(target)));
+const hasNewWidth = (chart) => chart.clientWidth > 0 && Math.abs(Number(chart.querySelector(".main-svg")?.getAttribute("width")) - chart.clientWidth) >= 1;
+const widths = new ResizeObserver((entries) => entries.forEach(({ target }) => hasNewWidth(target) && Plotly.Plots.resize(target)));
 export const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
 function chartFor(name) {
   if (!charts.has(name)) {
     const chart = el("div", { className: "chart", role: "img" });
     document.getElementById("charts").append(el("section", { className: "card" }, el("h2", {}, name), chart, el("p", { className: "legend" })));
-    charts.set(name, { chart, make: null });
+    charts.set(name, { chart, make: null, drawn: "" });
     widths.observe(chart);
   }
   return charts.get(name);
@@ -85,6 +86,12 @@ function shadeSpans(spans) {
   return spans.length ? [{ type: "path", path, yref: "paper", layer: "below", fillcolor, line: { width: 1, color: fillcolor } }] : [];
 }
 
+/** Return one shape with a vertical line at each position, because Plotly is slow for many shapes. */
+function joinLines(positions) {
+  const path = positions.map((x) => `M${x},0L${x},1`).join("");
+  return positions.length ? [{ type: "path", path, yref: "paper", line: { width: 1, dash: "dot", color: color("soft") } }] : [];
+}
+
 /** Draw a chart. `make` is called again when the theme or chart options change. Its `legend` holds {label, tone} items. */
 export function draw(name, make) {
   const entry = chartFor(name);
@@ -92,19 +99,19 @@ export function draw(name, make) {
   const { traces, axis, summary, isLog = false, lines = [], spans = [], legend = [], hovermode = "closest", xaxis = {}, yaxis = fitConstant(traces, isLog) } = make();
   const grid = { gridcolor: color("line"), zeroline: false, automargin: true };
   const layout = {
-    margin: { l: 52, r: 12, t: 12, b: 36 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
+    // If the labels need wider margins, Plotly draws the chart twice.
+    margin: { l: 52, r: 12, t: 12, b: 44 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
     font: { color: color("soft") }, hoverlabel: { align: "left", namelength: -1 }, hovermode,
     xaxis: { ...grid, title: { text: axis }, ...xaxis }, yaxis: { ...grid, type: isLog ? "log" : "linear", exponentformat: "e", ...yaxis },
-    yaxis2: { overlaying: "y", range: [0, 1], fixedrange: true, visible: false },
-    shapes: [
-      ...shadeSpans(spans),
-      ...lines.map((x) => ({ type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: { width: 1, dash: "dot", color: color("soft") } })),
-    ],
+    ...(traces.some((trace) => trace.yaxis) ? { yaxis2: { overlaying: "y", range: [0, 1], fixedrange: true, visible: false } } : {}),
+    shapes: [...shadeSpans(spans), ...joinLines(lines)],
   };
   entry.chart.setAttribute("aria-label", `${name}: ${summary}`);
   // Plotly's own legend would take its space from the plot.
   patch(entry.chart.nextElementSibling, legend.map(({ label, tone }) => el("span", {}, el("i", { className: "swatch", style: `background:var(--${tone})` }), label)));
-  Plotly.react(entry.chart, traces, layout, { displayModeBar: false });
+  const content = JSON.stringify([traces, layout]);
+  if (content !== entry.drawn) Plotly.react(entry.chart, traces, layout, { displayModeBar: false });
+  entry.drawn = content;
 }
 
 /** Return the horizontal axis: steps, or times in the unit that fits the longest job. */
@@ -212,7 +219,9 @@ function annotate(lines, scale) {
  * A line with a `kind` is an "ancestor", which precedes its job's line, or a "source", which may have `branchSteps`. */
 export function drawCurves(metrics, titleOf = (name) => name) {
   const isComparison = countJobs(Object.values(metrics).flat()) > 1;
-  for (const [name, lines] of Object.entries(metrics).sort(([one], [other]) => compareMetrics(one, other))) {
+  const ordered = Object.entries(metrics).sort(([one], [other]) => compareMetrics(one, other));
+  ordered.forEach(([name]) => chartFor(titleOf(name)));  // first, so that each chart is drawn in its final width
+  for (const [name, lines] of ordered) {
     draw(titleOf(name), () => {
       const scale = scaleOf(lines);
       const isAlone = lines.length === 1;

@@ -1,13 +1,14 @@
 // Job page: polls and renders status, ranks, events, logs, metrics and checkpoints.
 
 import { fill, words } from "./i18n.js";
-import { attempt, cell, copyText, el, formatNumber, number, patch, percent, poll, request, rows, statusBadge, statusOf, TERMINAL, timestamp, warnIfStale } from "./muster.js";
-import { refreshCurves, refreshSources } from "./job_charts.js";
+import { attempt, cell, copyText, el, formatNumber, number, patch, poll, request, rows, statusBadge, statusOf, TERMINAL, timestamp, warnIfStale } from "./muster.js";
+import { drawCharts, loadCurves, refreshSources } from "./job_charts.js";
 import { onSourceChoice } from "./sources.js";
 import { fillLayouts, offerLayouts } from "./layouts.js";
 import { refreshAnswers } from "./answers.js";
 import { isReproducible, refreshReplays } from "./diagnosis.js";
 import { showProfile } from "./profile.js";
+import { showRanks } from "./ranks.js";
 import { sanitize, translateMessage } from "./messages.js";
 import { findUserFrame, markAnomalies, marks } from "./history.js";
 import { showSummary } from "./job_summary.js";
@@ -25,6 +26,9 @@ const ENDED_POLL_SECONDS = 5;
 let job = null, isGone = false, isQuiet = false, lastEventId = 0, generations = [], drills = [], profiles = [], hasCheckpoint = false;
 const anomalies = [];
 let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]", formatsKey = null;
+let hasAllEvents = false, announceHistory = null;
+/** Resolves once the charts can have their markers, which come from the generations and the events. */
+const historyLoaded = new Promise((resolve) => { announceHistory = resolve; });
 
 const isScript = () => job.spec.script?.length > 0;
 const isOver = () => TERMINAL.includes(job.phase);
@@ -116,15 +120,9 @@ async function refreshDetails() {
   append(byId("events"), events.items.map(eventOf), MAX_EVENTS);
   anomalies.push(...markAnomalies(events.items));
   lastEventId = events.items.at(-1)?.id ?? lastEventId;
-  const nodes = new Map(generations.flatMap((item) => item.hosts.map((host, index) => [host, item.nodes[index]])));
-  const nodeOf = (rank) => cell(nodes.get(rank.host) ?? rank.node_name.slice(0, 12));
-  const weightsOf = (rank) => rank.weight_shards > 1 ? fill(words.weight_shard, rank) : "";
-  const shardsOf = (rank) => isScript() ? "–" : rank.first_shard < rank.end_shard ? `${rank.first_shard}–${rank.end_shard - 1}${weightsOf(rank)}` : words.hot_standby;
-  const isPartitioned = ranks.items.some((rank) => rank.stage || rank.part);
-  rows("ranks", [...ranks.items.map((rank) => [
-    number(rank.rank), cell(translateMessage(rank.state)), nodeOf(rank), cell(`${shardsOf(rank)}${isPartitioned ? fill(words.partition, rank) : ""}`), number(formatNumber(1000 * rank.shard_seconds)),
-    number(percent(rank.reduce_share)), number(percent(rank.bubble_share)), number(formatNumber(rank.memory / 2 ** 30)), number(rank.pid),
-  ]), ...newcomers.items.map((rank) => [cell(words.joins), cell(translateMessage(rank.state)), nodeOf(rank), cell("–"), cell("–"), cell("–"), cell("–"), cell("–"), number(rank.pid)])]);
+  hasAllEvents = events.items.length < MAX_EVENTS;
+  announceHistory();
+  showRanks([...ranks.items, ...newcomers.items], generations, isScript());
   await refreshAdvice(ranks.items);
   byId("ranked").hidden = !ranks.items.length;
   const kept = checkpoints.items.reverse();
@@ -139,7 +137,7 @@ async function refreshDetails() {
   patch(byId("marks"), marks(generations).map((mark) => el("li", {}, `${words.step} ${mark.step}: ${mark.text}`)));
   byId("lived").hidden = !generations.some((item) => item.live_at);
   show(job);
-  return wasOver && !drills.some(isPending) && events.items.length < MAX_EVENTS ? "done" : null;
+  return wasOver && !drills.some(isPending) && hasAllEvents ? "done" : null;
 }
 
 function checkpointRow(item) {
@@ -213,12 +211,17 @@ async function refreshLogs() {
   return wasOver && !found.length && !search ? "done" : null;
 }
 
+async function refreshCurves() {
+  await Promise.all([loadCurves(job), historyLoaded]);
+  drawCharts(job, generations, anomalies);
+}
+
 async function refreshCharts() {
   const wasOver = isOver();
   await refreshSources(job);
   showSummary(job, drills);
-  await refreshCurves(job, generations, anomalies);
-  return wasOver ? "done" : null;
+  await refreshCurves();
+  return wasOver && hasAllEvents ? "done" : null;
 }
 
 const explainAbsence = (title, text) => [el("h1", {}, title), el("p", {}, text), el("p", {}, el("a", { href: siteUrl("/") }, words.jobs))];
@@ -257,17 +260,16 @@ async function begin() {
   await refreshSources(found);  // first, or the summary would briefly list each source's metrics
   show(found);
   showChartOptions(byId("view"));
-  await refreshDetails();  // first, because the chart markers need the generations
-  pollJob(refreshJob, 0.2).then(() => poll(checkDeleted, ENDED_POLL_SECONDS));
+  pollJob(refreshCharts, 2);
   pollJob(refreshDetails, 1);
   pollJob(refreshLogs, 1);
-  pollJob(refreshCharts, 2);
+  pollJob(refreshJob, 0.2).then(() => poll(checkDeleted, ENDED_POLL_SECONDS));
   if (isReproducible(job)) followReplays();
   return "done";
 }
 
 byId("copy").addEventListener("click", () => copyText(byId("id"), byId("copy")));
-onSourceChoice(() => attempt(() => refreshCurves(job, generations, anomalies)));
+onSourceChoice(() => attempt(refreshCurves));
 byId("search").addEventListener("input", filterLogs);
 byId("log-rank").addEventListener("change", filterLogs);
 new ResizeObserver(() => job && drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime())).observe(byId("timeline"));

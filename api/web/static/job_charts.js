@@ -10,7 +10,7 @@ import { view } from "./view.js";
 
 /** In a job that reads token datasets, these are a constant and a straight line. */
 const TOKEN_COUNTS = ["tokens", "tokens_trained"];
-let shown = null, titles = [];
+let loaded = {}, shown = null, titles = [];
 
 /** Return the lines of each metric that belongs to no source. Before its first step, a branch shows its ancestors' results. */
 function listCurves(job, metrics, line, ancestors) {
@@ -44,13 +44,17 @@ export async function refreshSources(job) {
   showSources((await request(`/v1/jobs/${encodeURIComponent(job.id)}/sources`)).items);
 }
 
-/** Fetch a job's metrics and relatives, and draw its charts. */
-export async function refreshCurves(job, generations, anomalies) {
+/** Fetch a job's metrics and relatives. */
+export async function loadCurves(job) {
   const query = selectSources();
   const points = request(`/v1/jobs/${encodeURIComponent(job.id)}/metrics?buckets=400&${query}`);
   const [{ items }] = await Promise.all([points, refreshRelatives(job, query)]);
-  if (query !== selectSources()) return;  // a later call has the user's new choice
-  shown = { job, generations, anomalies, metrics: byName(items) };
+  if (query === selectSources()) loaded = byName(items);  // otherwise, a later call has the user's new choice
+}
+
+/** Draw the curves that were loaded last. */
+export function drawCharts(job, generations, anomalies) {
+  shown = { job, generations, anomalies, metrics: loaded };
   drawAll();
 }
 

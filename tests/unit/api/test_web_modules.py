@@ -9,7 +9,8 @@ from api.rest.routes.pages import WEB
 from workers.common.messages.reason import MESSAGES
 from workers.common.spec import model
 
-MODULES = {path.name: path.read_text(encoding="utf-8") for path in (WEB / "static").glob("*.js")}
+SCRIPTS = (WEB / "static").glob("*.js")
+MODULES = {path.name: path.read_text(encoding="utf-8") for path in SCRIPTS if path.name != "plotly.min.js"}
 
 
 def test_imports_are_local_and_acyclic() -> None:
