@@ -1,39 +1,53 @@
-"""The rehearsal's measurements of the store: database growth, the job page's requests, and `muster diff`.
+"""The rehearsal's measurements of the store: database growth, the job page in a browser, and `muster diff`."""
 
-The records have the names and sizes of a pretraining job of Qwen3-30B-A3B on NPUs. Their values are random.
-"""
-
-import random
 import time
 import tracemalloc
-from collections.abc import Callable
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
-from benchmarks.rehearsing.tensors import Model, list_weights, place_weights
-from benchmarks.report import Report
+import psutil
+from playwright.sync_api import Page
+
+from benchmarks.report import Report, format_runs, median
 from service.backend import Backend
 from service.housekeeping.tasks import archive_fingerprints
 from service.store.engine import Engines
-from workers.common.wire.fingerprints import ITEM, Fingerprint, FingerprintSchema, RankAssignment, pack_names
-from workers.common.wire.protocol import Layout
-from workers.common.wire.reports import Record
-from workers.numerics.digests import find_block
+from tests.e2e.served import chromium, enter, served
+from tests.unit.api.bench import Bench
 
 MAX_BYTES_PER_STEP = 1000
 MAX_PAGE_SECONDS = 2
 MAX_DIFF_SECONDS = 10
-LAYOUT = Layout(weights=16)
-TOKENS_PER_STEP = 1024 * 4096
-METRICS = ("loss", "learning_rate", "gradient_norm", "aux_loss", "expert_imbalance", "idle_experts")
-READINGS = ("tokens_per_second", "mfu", "host_device_bytes", "hccl_bytes")
-PAGE_REQUESTS = (
-    *("", "/sources", "/events?after=0&limit=1000", "/ranks", "/newcomers", "/checkpoints?deleted=false"),
-    *("/generations", "/drills", "/profiles", "/advice", "/export/formats", "/logs?after=0&limit=2000&tail=true"),
-    *("/sources", "/metrics?buckets=400&source=", "/relatives", "/replays"),
-)
-"""What job.js requests until the page is complete."""
-ANCESTOR_REQUESTS = ("/metrics?buckets=400&source=", "/events?kind=ANOMALY", "")
+VISITS = 3
+WAIT_FOR_PAGE = """() => new Promise((resolve, reject) => {
+  const parts = ["#ranks tbody tr", "#events li", "#logs div", ".chart"];
+  const hasEmptyChart = () => document.querySelector(".chart:not(:has(.js-line, .point))");
+  const check = () => {
+    const isDrawn = parts.every((part) => document.querySelector(part)) && !hasEmptyChart();
+    if (isDrawn) requestAnimationFrame(() => setTimeout(resolve));
+  };
+  new MutationObserver(check).observe(document, { childList: true, subtree: true });
+  setTimeout(() => reject(new Error(`the page is incomplete: ${document.body.innerText}`)), 300_000);
+  check();
+})"""
+"""Returns after the first frame that has the job's ranks, events, log and all of its charts."""
+STOP_POLLING = """{
+  const schedule = setTimeout;
+  window.setTimeout = (act, delay, ...rest) => ([200, 1000, 2000].includes(delay) ? 0 : schedule(act, delay, ...rest));
+}"""
+"""Disables the page's periodic refreshes, whose number would grow with the load on the machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class Visit:
+    """The seconds from the navigation to a page until it is drawn."""
+
+    wall: float
+    cpu: dict[str, float]
+    """Those of the browser, the API and the database."""
 
 
 class Client(Protocol):
@@ -41,44 +55,6 @@ class Client(Protocol):
 
     def get(self, url: str) -> Any:
         """Return the response, as httpx does."""
-
-
-@cache
-def list_blocks() -> tuple[str, ...]:
-    """Return the model's blocks, as a fingerprint orders them."""
-    return tuple(sorted({find_block(weight.name) for weight in list_weights(Model())}))
-
-
-@cache
-def _pack_partitions() -> tuple[bytes, ...]:
-    return tuple(pack_names(weight.name for weight in share.trained) for share in place_weights(Model(), LAYOUT))
-
-
-def list_step_records(
-    step: int, generation: int, ranks: int, micro_batches: int = 1024, deviates: bool = False, has_schema: bool = False
-) -> list[Record]:
-    """Return a step's default metrics and its fingerprint. If it `deviates`, its gradients differ in one block."""
-    draw = random.Random(step)
-    values = {name: draw.random() for name in METRICS}
-    values |= {"tokens": float(TOKENS_PER_STEP), "tokens_trained": float(step * TOKENS_PER_STEP)}
-    records = [Record("metric", generation, step, name, value) for name, value in values.items()]
-    records += [Record("reading", generation, step, name, draw.random()) for name in READINGS]
-    gradients = draw.getrandbits(63) ^ deviates
-    blocks = bytearray(draw.randbytes(ITEM.size * len(list_blocks())))
-    blocks[-1] ^= deviates
-    losses = draw.randbytes(ITEM.size * micro_batches)
-    schema = _build_schema(generation, ranks, micro_batches) if has_schema else None
-    fingerprint = Fingerprint(gradients, losses, bytes(blocks), draw.randbytes(ITEM.size * ranks), schema, True)
-    return [*records, Record("fingerprint", generation, step, fingerprint.to_text(), 0.0)]
-
-
-def _build_schema(generation: int, ranks: int, micro_batches: int) -> FingerprintSchema:
-    partitions = _pack_partitions()
-    each = max(1, micro_batches // ranks)
-    assigned = (
-        RankAssignment(rank + 1, rank * each, (rank + 1) * each, rank % len(partitions)) for rank in range(ranks)
-    )
-    return FingerprintSchema(generation, list_blocks(), tuple(assigned), partitions, None)
 
 
 def maintain(back: Backend, engines: Engines) -> None:
@@ -112,30 +88,85 @@ def report_growth(report: Report, bytes_added: int, steps: int) -> None:
 
 
 def report_reads(report: Report, client: Client, job: str, other: str) -> None:
-    """Time the requests of a job's page, one after the other, and its comparison with another job.
-
-    The browser's own time is not included. The memory is that of Python and NumPy, with the API in this process.
-    """
-    page = partial(request_page, client, job)
+    """Time the comparison of two jobs. The memory is that of Python and NumPy, with the API in this process."""
     diff = partial(_request, client, f"/v1/jobs/{job}/diff?other={other}")
-    for name, read, limit in (("job page", page, MAX_PAGE_SECONDS), ("muster diff", diff, MAX_DIFF_SECONDS)):
-        peak = _measure_peak(read)  # first, since it also compiles the statements
-        began = time.perf_counter()
-        read()
-        seconds = time.perf_counter() - began
-        report.row("time", f"{name}, s", seconds)
-        report.row("time", f"{name}: peak memory, MB", peak / 1e6)
-        report.goal(f"{name} takes at most {limit} s", seconds, seconds <= limit)
+    peak = _measure_peak(diff)  # first, since it also compiles the statements
+    began = time.perf_counter()
+    diff()
+    seconds = time.perf_counter() - began
+    report.row("time", "muster diff, s", seconds)
+    report.row("time", "muster diff: peak memory, MB", peak / 1e6)
+    report.goal(f"muster diff takes at most {MAX_DIFF_SECONDS} s", seconds, seconds <= MAX_DIFF_SECONDS)
 
 
-def request_page(client: Client, job: str) -> None:
-    """Make the requests of a job's page, with those for its ancestors' curves."""
-    for path in PAGE_REQUESTS:
-        response = _request(client, f"/v1/jobs/{job}{path}")
-        relatives = response.json()["items"] if path == "/relatives" else []
-        for ancestor in (each["id"] for each in relatives if each["relation"] == "ancestor"):
-            for part in ANCESTOR_REQUESTS:
-                _request(client, f"/v1/jobs/{ancestor}{part}")
+def report_page(report: Report, name: str, bench: Bench, job: str) -> None:
+    """Time a running job's page in Chromium, with an empty cache and again with the files of that visit.
+
+    Other work on the machine adds to the wall time, and the CPU time counts parallel work twice. Each therefore bounds
+    the time on an idle machine, and the goal uses the smaller one.
+    """
+    first = []
+    repeated = []
+    database = bench.engine.url.render_as_string(hide_password=False)
+    with served(bench.folder, database=database) as (api, url), chromium() as browser:
+        address = f"{url}/jobs/{job}"
+        for number in range(VISITS + 1):
+            with closing(browser.new_page(locale="en", reduced_motion="reduce")) as page:
+                enter(page, api.operator, url).add_init_script(STOP_POLLING)
+                visit = partial(_visit_page, page, address, _find_database_server(api))
+                if number == 0:  # this also compiles the API's statements
+                    report.row("time", f"{name}: job page, peak memory of the API, MB", _measure_peak(visit) / 1e6)
+                else:
+                    first.append(visit())
+                    repeated.append(visit())
+    _report_visits(report, f"{name}: job page, repeated visit", repeated)
+    seconds = _report_visits(report, f"{name}: job page, first visit", first)
+    text = f"{name}: the job page is drawn within {MAX_PAGE_SECONDS} s of wall or CPU time, with an empty cache"
+    report.goal(text, seconds, seconds <= MAX_PAGE_SECONDS)
+
+
+def _report_visits(report: Report, name: str, visits: Sequence[Visit]) -> float:
+    """Report the wall time and the CPU time, and return the smaller median."""
+    walls = [visit.wall for visit in visits]
+    totals = [sum(visit.cpu.values()) for visit in visits]
+    parts = ", ".join(f"{part} {median([visit.cpu[part] for visit in visits]):.2f}" for part in visits[0].cpu)
+    report.row("time", f"{name}, wall time", format_runs(walls, "s"))
+    report.row("time", f"{name}, CPU time", f"{format_runs(totals, 's')}: {parts}")
+    return min(median(walls), median(totals))
+
+
+def _visit_page(page: Page, address: str, database: psutil.Process) -> Visit:
+    before = _read_cpu_seconds(database)
+    began = time.perf_counter()
+    page.goto(address, wait_until="commit")
+    page.evaluate(WAIT_FOR_PAGE)
+    wall = time.perf_counter() - began
+    cpu = {part: seconds - before[part] for part, seconds in _read_cpu_seconds(database).items()}
+    page.goto("about:blank")
+    time.sleep(1)  # for the requests in flight
+    return Visit(wall, cpu)
+
+
+def _find_database_server(bench: Bench) -> psutil.Process:
+    with bench.engine.connect() as connection:
+        backend = psutil.Process(connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one())
+        return psutil.Process(backend.ppid())
+
+
+def _read_cpu_seconds(database: psutil.Process) -> dict[str, float]:
+    """Return the CPU time of Chromium, of this process, which has the API, and of PostgreSQL."""
+    api = time.process_time()
+    browser = _sum_cpu_seconds(psutil.Process().children(recursive=True), "chrom")
+    return {"browser": browser, "API": api, "database": _sum_cpu_seconds([database, *database.children()], "postgres")}
+
+
+def _sum_cpu_seconds(processes: Sequence[psutil.Process], prefix: str) -> float:
+    """Return the CPU time of the processes whose name has this prefix, with that of their ended children."""
+    total = 0.0
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            total += sum(process.cpu_times()[:4]) if process.name().startswith(prefix) else 0
+    return total
 
 
 def _request(client: Client, url: str) -> Any:

@@ -39,11 +39,13 @@ def listen() -> socket.socket:
 
 
 @contextmanager
-def served(folder: Path, listener: socket.socket | None = None) -> Iterator[tuple[Bench, str]]:
-    """Serve an API over a new store; yields it and its URL for `chromium`. The server closes `listener`."""
+def served(
+    folder: Path, listener: socket.socket | None = None, database: str | None = None
+) -> Iterator[tuple[Bench, str]]:
+    """Serve an API over a folder's store; yields it and its URL for `chromium`. The server closes `listener`."""
     listener = listener or listen()
     host = f"{NAME}:{listener.getsockname()[1]}"
-    bench = Bench(folder, host=host)
+    bench = Bench(folder, database, host)
     bench.now = utc_now()
     server = uvicorn.Server(uvicorn.Config(bench.app, log_level="warning"))
     thread = threading.Thread(target=server.run, args=([listener],), daemon=True)

@@ -41,6 +41,7 @@ class Bench(Databases):
 
     def __init__(self, folder: Path, url: str | None = None, host: str = "muster:80") -> None:
         super().__init__(folder, url)
+        self.folder = folder
         self.host = host
         numbers = iter(range(1, 1000))
         self.storage = FolderStorage(folder / "storage")
