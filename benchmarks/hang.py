@@ -1,7 +1,8 @@
 """Hang recovery time: from SIGSTOP of a rank to the next committed step, with default timeouts.
 
 An external observer polls each rank's step counter. Ranks are suspended in turn, each after the last was replaced.
-In a second job, whose steps take 9 s, one rank deadlocks while it loads a sample.
+In a second job, whose steps take 9 s, one rank pauses three times for 100 s while it loads a sample: for a download,
+for retries and for a sleep. None of these may count as a hang. That rank then deadlocks.
 """
 
 import os
@@ -11,6 +12,7 @@ import sys
 import tempfile
 import time
 from datetime import datetime
+from pathlib import Path
 
 from benchmarks.recovery import PACE_MS, Pages
 from benchmarks.report import Report, median, options, p95
@@ -20,10 +22,11 @@ from tests.eventually import eventually
 
 RANKS = 2
 LIMIT = 120.0
-TINY = ROOT / "tests" / "programs" / "tiny"
+STALLING = ROOT / "benchmarks" / "programs" / "stalling"
 SLOW_PACE_MS = 9000
-DEADLOCK_STEP = 6
-"""The zero-based step in which rank 0 loads sample 50, on which the tiny program deadlocks once."""
+WARM_UP_STEPS = 6
+PAUSES = ("download", "retry", "sleep")
+PAUSE_SECONDS = 100
 
 
 def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
@@ -43,34 +46,60 @@ def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
     return min(seconds for seconds in planned if seconds > 0), back
 
 
-def one_deadlock(service: Service) -> tuple[float, float]:
-    """Let a rank of a slow job deadlock. Return the same times as `one_stop`."""
-    with tempfile.TemporaryDirectory() as folder:
-        job = service.submit(
-            TINY,
-            params={"fault": "deadlock", "folder": folder},
-            ranks={"initial": RANKS, "min": 1, "max": RANKS},
-            shards=RANKS,
-            shard_batch=4,
-            shuffle=False,
-            steps=100,
-            pace_ms=SLOW_PACE_MS,
-            conformance="off",
-        )
-        wait_whole(service, job)
-        pages = Pages(service, job)
-        victim, other = (row["host"] for row in pages.ranks)
-        eventually(lambda: pages.steps([victim]) == [DEADLOCK_STEP], 300)
-        began = time.perf_counter()
-        wall = time.time()
-        eventually(lambda: pages.steps([other]) > [DEADLOCK_STEP], 300)
-        back = time.perf_counter() - began
-        first, second = service.client.rows(job, "generations")[:2]
+def submit_slow_job(service: Service, folder: Path) -> str:
+    """Submit a job with steps of 9 s, and wait until its ranks know their step time."""
+    job = service.submit(
+        STALLING,
+        params={"folder": str(folder), "seconds": PAUSE_SECONDS},
+        ranks={"initial": RANKS, "min": 1, "max": RANKS},
+        shards=RANKS,
+        shard_batch=4,
+        steps=100,
+        pace_ms=SLOW_PACE_MS,
+        conformance="off",
+    )
+    wait_whole(service, job)
+    pages = Pages(service, job)
+    eventually(lambda: min(pages.steps(list(pages.paths))) >= WARM_UP_STEPS, LIMIT)
+    return job
+
+
+def one_stall(service: Service, job: str, folder: Path, name: str) -> tuple[float | None, float]:
+    """Stall the last rank's dataset. Return the same times as `one_stop`, with None if the rank is not excluded."""
+    pages = Pages(service, job)
+    others = [row["host"] for row in pages.ranks[:-1]]
+    request = folder / str(pages.ranks[-1]["pid"])
+    (folder / "next").write_text(name)
+    (folder / "next").rename(request)
+    while request.exists():
+        time.sleep(0.05)
+    began = time.time()
+    [step] = pages.steps([pages.ranks[-1]["host"]])
+    eventually(lambda: min(pages.steps(others)) > step, LIMIT)
+    back = time.time() - began
+    generations = service.client.rows(job, "generations")
+    planned = [datetime.fromisoformat(row["planned_at"]).timestamp() - began for row in generations]
+    return min((seconds for seconds in planned if seconds > 0), default=None), back
+
+
+def measure_slow_job(service: Service) -> tuple[list[str], float, float]:
+    """Return the pauses that were taken for hangs, and the times of `one_stop` for a deadlock that follows them."""
+    alarms = []
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        job = submit_slow_job(service, folder)
+        for pause in PAUSES:
+            if one_stall(service, job, folder, pause)[0] is not None:
+                alarms.append(pause)
+                service.client.cancel(job)
+                job = submit_slow_job(service, folder)
+        detected, back = one_stall(service, job, folder, "deadlock")
+        first = service.client.rows(job, "generations")[0]
         service.client.cancel(job)
         service.client.wait(job, 60)
-    if first["outcome"] != "HANG":
+    if detected is None or first["outcome"] != "HANG":
         raise RuntimeError(f"the deadlock ended as {first['outcome']}: {first['cause']}")
-    return datetime.fromisoformat(second["planned_at"]).timestamp() - wall, back
+    return alarms, detected, back
 
 
 def wait_whole(service: Service, job: str) -> None:
@@ -107,15 +136,17 @@ def main() -> int:
         redone = service.client.job(job)["steps_redone"]
         service.client.cancel(job)
         service.client.wait(job, 60)
-        detected, resumed = one_deadlock(service)
+        alarms, detected, resumed = measure_slow_job(service)
     back = [item[1] for item in found]
     left = median([item[0] for item in found])
     report.row(f"{RANKS} ranks, paced {PACE_MS} ms", count, left, median(back), p95(back), max(back))
     report.row("A deadlock, steps of 9 s", 1, detected, resumed, resumed, resumed)
     report.figures["stops"] = {"left_out": left, "back": back}
+    report.figures["false_alarms"] = alarms
     report.goal("hang recovery: median ≤ 4 s", median(back), median(back) <= 4)
     report.goal("hang recovery: p95 ≤ 6 s", p95(back), p95(back) <= 6)
     report.goal("detection of a deadlock with steps of 9 s ≤ 90 s", detected, detected <= 90)
+    report.goal(f"pauses of {PAUSE_SECONDS} s taken for hangs: 0 of {len(PAUSES)}", len(alarms), not alarms)
     report.goal("committed steps repeated: 0", redone, redone == 0)
     return report.end(chosen.check)
 

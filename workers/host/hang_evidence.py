@@ -4,11 +4,14 @@ It needs no cooperation from the rank. The decision rules are in hang_rules.py.
 """
 
 import contextlib
+import platform
+import re
+import struct
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -20,12 +23,16 @@ from workers.common.wire.reports import RankReport, Stuck
 from workers.host.hang_rules import (
     BLAMELESS_ACTIVITIES,
     EARLY_ACTIVITIES,
+    MAX_USUAL_STEPS,
+    ProcessCounters,
     ProcessSample,
     SampleHistory,
     add_sample,
     detect_hang,
 )
 from workers.host.process import RankProcess
+from workers.isolation.processes import read_private
+from workers.memory.system import parse_counters
 
 TICKS_PER_SECOND = 100
 """The clock ticks of /proc, the same on every Linux."""
@@ -35,6 +42,10 @@ MAX_STACK_CHARACTERS = 6000
 MAX_OUTPUT_CHARACTERS = 1000
 IN_STEPS = ("training", "evaluating", "saving")
 """The rank states in which the activity page is meaningful."""
+CLOCK_NANOSLEEP = 115 if platform.machine() == "aarch64" else 230
+SLEEP_CALL = re.compile(rb"%d 0x1 0x1 (\w+) " % CLOCK_NANOSLEEP)
+"""The system call of `time.sleep`. Its arguments are CLOCK_MONOTONIC, TIMER_ABSTIME and the deadline's address."""
+TIMESPEC = struct.Struct("qq")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +57,7 @@ class ProcessTree:
     cpu_seconds: float
     names: frozenset[str]
     pids: tuple[int, ...] = ()
+    """The root's comes first."""
 
 
 class HangWatcher:
@@ -83,12 +95,9 @@ class HangWatcher:
                 phase = Activity.IDLE
             if "D" in _read_thread_states([self._process.pid]):
                 state = "D"
-        is_overdue = self._history is not None and self._history.pauses.current > self._step_seconds
-        threads = _read_thread_states(tree.pids if is_overdue and phase in EARLY_ACTIVITIES else ())
-        sample = ProcessSample(
-            time.monotonic(), state, tree.cpu_seconds, phase, step, is_compiling, device_wait, progress, threads
-        )
-        self._history = add_sample(self._history, sample)
+        now = time.monotonic()
+        sample = ProcessSample(now, state, tree.cpu_seconds, phase, step, is_compiling, device_wait, progress)
+        self._history = add_sample(self._history, self._add_signs_of_progress(sample, tree.pids))
         self._step_seconds = report.step_seconds or self._step_seconds
         found = detect_hang(self._history, self._step_seconds, self._patience)
         if _get_diagnosis(found) != _get_diagnosis(self._stuck):
@@ -96,6 +105,20 @@ class HangWatcher:
                 found = self._with_evidence(found)
             self._stuck = found
         return self._stuck
+
+    def _add_signs_of_progress(self, sample: ProcessSample, pids: Sequence[int]) -> ProcessSample:
+        """Add what the early timeout needs to tell a long pause from a hang."""
+        has_early_timeout = sample.progress is not None and sample.phase in EARLY_ACTIVITIES
+        if not has_early_timeout or not pids:
+            return sample
+        is_overdue = self._history is not None and self._history.pauses.current > self._step_seconds
+        sleep_seconds = read_sleep_seconds(pids[0]) if sample.phase is Activity.FETCH else 0.0
+        return replace(
+            sample,
+            thread_states=_read_thread_states(pids if is_overdue else ()),
+            counters=read_process_counters(pids),
+            is_in_short_sleep=0 < sleep_seconds < MAX_USUAL_STEPS * self._step_seconds,
+        )
 
     def _with_evidence(self, stuck: Stuck) -> Stuck:
         """Attach the rank's thread stacks and output tail."""
@@ -128,6 +151,31 @@ def sample_process(pid: int) -> ProcessTree | None:
     seconds = ticks / TICKS_PER_SECOND + sum(tree.cpu_seconds for tree in subtrees)
     names = frozenset({name}).union(*(tree.names for tree in subtrees))
     return ProcessTree(state, seconds, names, (pid, *(each for tree in subtrees for each in tree.pids)))
+
+
+def read_process_counters(pids: Sequence[int]) -> ProcessCounters:
+    """Return the counters of a process tree. The main thread of its first process is the training thread."""
+    io_bytes = 0
+    resident_bytes = 0
+    waits = 0
+    for pid in pids:
+        with contextlib.suppress(OSError):  # the process ended meanwhile, or the kernel does not count I/O
+            status = Path(f"/proc/{pid}/status").read_bytes()
+            resident_bytes += parse_counters(status).get("VmRSS", 0)
+            if pid == pids[0]:
+                waits = sum(map(int, re.findall(rb"\nvoluntary_ctxt_switches:\s+(\d+)", status)))
+            io_bytes += sum(map(int, re.findall(rb"[rw]char: (\d+)", read_private(Path(f"/proc/{pid}/io")))))
+    return ProcessCounters(io_bytes, resident_bytes, waits)
+
+
+def read_sleep_seconds(pid: int) -> float:
+    """Return the remaining seconds of the main thread's `time.sleep`, or 0. Like py-spy, this needs ptrace access."""
+    with contextlib.suppress(OSError, struct.error):
+        if call := SLEEP_CALL.match(read_private(Path(f"/proc/{pid}/syscall"))):
+            deadline = read_private(Path(f"/proc/{pid}/mem"), int(call[1], 16), TIMESPEC.size)
+            seconds, nanoseconds = TIMESPEC.unpack(deadline)
+            return float(seconds + nanoseconds / 1e9 - time.clock_gettime(time.CLOCK_MONOTONIC))
+    return 0.0
 
 
 def _read_thread_states(pids: Iterable[int]) -> frozenset[str]:

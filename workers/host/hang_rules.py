@@ -4,7 +4,7 @@ A rank that is waiting for its peers is not at fault. Its wait is evidence again
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from workers.common.storage.retrying import names_data
 from workers.common.wire.activity import Activity
@@ -28,6 +28,8 @@ EARLY_ACTIVITIES = frozenset({Activity.FETCH, Activity.COMPUTE, Activity.APPLY})
 """The activities that belong to every step, so that the step time predicts their duration."""
 STARVED_CORES = 0.5
 """A rank with a runnable thread that gets less CPU time than this is waiting for a core."""
+MIN_MOVED_BYTES = 1 << 20
+"""I/O and changes of resident memory that count as progress. Reports, log lines and timers stay below this."""
 IDLE_SHARES = {
     Activity.FETCH: 0.5,
     Activity.COMPUTE: 1 / 6,
@@ -53,6 +55,17 @@ BLAMELESS_ACTIVITIES = frozenset({Activity.IDLE, Activity.SEND, Activity.GATHER}
 
 
 @dataclass(frozen=True, slots=True)
+class ProcessCounters:
+    """The kernel's counters that show progress within a fetch, a pass or an update."""
+
+    io_bytes: int = 0
+    """The bytes that the process tree has read and written so far."""
+    resident_bytes: int = 0
+    waits: int = 0
+    """The number of times that the training thread has blocked. It is constant in a deadlock."""
+
+
+@dataclass(frozen=True, slots=True)
 class ProcessSample:
     """One sample of a rank's process."""
 
@@ -71,6 +84,10 @@ class ProcessSample:
     """The rank's progress counter. None disables the early timeout."""
     thread_states: frozenset[str] = frozenset()
     """The states of all threads in the process tree. Read only during a pause that is longer than a typical step."""
+    counters: ProcessCounters = ProcessCounters()
+    """Read only where the early timeout applies."""
+    is_in_short_sleep: bool = False
+    """Whether the training thread sleeps, with less than MAX_USUAL_STEPS steps of that sleep left."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +97,8 @@ class Pauses:
     current: float = 0.0
     longest: Mapping[Activity, float] = field(default_factory=dict)
     """The longest pause that has ended, by activity."""
+    counters: ProcessCounters = ProcessCounters()
+    """Their values at the start of the current pause."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +122,7 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     """Update the summary with a new sample."""
     stopped = sample.at if sample.state == "T" else None
     if before is None or sample.at - before.last.at > MAX_SAMPLE_GAP_SECONDS:
-        pauses = Pauses() if before is None else Pauses(longest=before.pauses.longest)
+        pauses = Pauses(0.0, {} if before is None else before.pauses.longest, sample.counters)
         return SampleHistory(sample, sample.at, sample, stopped, sample.at, pauses)
     if stopped is not None and before.stopped is not None:
         stopped = before.stopped
@@ -119,14 +138,28 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
 
 def _update_pauses(pauses: Pauses, last: ProcessSample, sample: ProcessSample, *, has_restarted: bool) -> Pauses:
     """End the current pause if the rank has made progress. Otherwise extend it, unless the rank waits for its node."""
-    if has_restarted or sample.progress is None or sample.progress != last.progress:
+    has_advanced = sample.progress is None or sample.progress != last.progress
+    if has_restarted or has_advanced or _has_moved_data(pauses.counters, sample.counters) or _polls(last, sample):
         longest = max(pauses.current, pauses.longest.get(last.phase, 0.0))
-        return Pauses(longest={**pauses.longest, last.phase: longest})
+        return Pauses(0.0, {**pauses.longest, last.phase: longest}, sample.counters)
     seconds = sample.at - last.at
     waits_for_core = "R" in sample.thread_states and sample.cpu - last.cpu < STARVED_CORES * seconds
     # In other activities, a thread in state D may write a checkpoint, or be blocked in the driver of a hung device.
     waits_for_disk = "D" in sample.thread_states and sample.phase is Activity.FETCH
-    return pauses if waits_for_core or waits_for_disk else Pauses(pauses.current + seconds, pauses.longest)
+    return pauses if waits_for_core or waits_for_disk else replace(pauses, current=pauses.current + seconds)
+
+
+def _has_moved_data(before: ProcessCounters, now: ProcessCounters) -> bool:
+    """Return whether the rank has done I/O or changed its memory, as a download, a parser or a compiler does."""
+    return abs(now.io_bytes - before.io_bytes) + abs(now.resident_bytes - before.resident_bytes) >= MIN_MOVED_BYTES
+
+
+def _polls(last: ProcessSample, sample: ProcessSample) -> bool:
+    """Return whether a dataset polls, retries or receives slowly. A pass also polls, but for a device that may hang."""
+    # A thread in an infinite loop blocks too, whenever another thread takes the GIL.
+    is_waiting = sample.state == "S" and sample.cpu - last.cpu < STARVED_CORES * (sample.at - last.at)
+    has_woken = is_waiting and sample.counters.waits != last.counters.waits
+    return sample.phase is Activity.FETCH and (has_woken or sample.is_in_short_sleep)
 
 
 def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck | None:

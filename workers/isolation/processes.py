@@ -59,7 +59,7 @@ def _read_process(pid: int, tag: int) -> TeamProcess | None:
         thread_id = str(pid) if b"VmRSS:" in fields else os.listdir(f"/proc/{pid}/task")[-1]
         thread = Path(f"/proc/{pid}/task", thread_id)
         sizes = read_counters(thread / "status")
-        marked = MARKED.search(_read_private(thread / "environ"))
+        marked = MARKED.search(read_private(thread / "environ"))
         memory = sum(sizes.get(name, 0) for name in ("RssAnon", "RssShmem", "VmSwap"))
         mark = marked[1].decode() if marked else ""
         return TeamProcess(pid, int(fields[b"PPid:"][0]), os.getpgid(pid), threads, memory, mark)
@@ -67,21 +67,27 @@ def _read_process(pid: int, tag: int) -> TeamProcess | None:
         return None
 
 
-def _read_private(path: Path) -> bytes:
+def read_private(path: Path, offset: int = 0, size: int = -1) -> bytes:
     """Read a file in /proc, if necessary as its owner, because containers lack CAP_SYS_PTRACE. Empty if that fails."""
     with suppress(PermissionError):
-        return path.read_bytes()
+        return _read_range(path, offset, size)
     owner = path.parent.stat()
     # These ids change only for this thread.
     gid = LIBC.setfsgid(owner.st_gid)
     uid = LIBC.setfsuid(owner.st_uid)
     try:
-        return path.read_bytes()
+        return _read_range(path, offset, size)
     except PermissionError:
         return b""
     finally:
         LIBC.setfsuid(uid)
         LIBC.setfsgid(gid)
+
+
+def _read_range(path: Path, offset: int, size: int) -> bytes:
+    with path.open("rb", buffering=0) as file:
+        file.seek(offset)
+        return file.read(size)
 
 
 def measure_memory(processes: Collection[TeamProcess], limit: float) -> int:
@@ -91,7 +97,7 @@ def measure_memory(processes: Collection[TeamProcess], limit: float) -> int:
         return total
     for process in processes:
         try:
-            sizes = parse_counters(_read_private(Path(f"/proc/{process.pid}/smaps_rollup")))
+            sizes = parse_counters(read_private(Path(f"/proc/{process.pid}/smaps_rollup")))
             total += sizes["Pss"] - sizes.get("Pss_File", 0) + sizes["SwapPss"] - process.memory
         except KeyError:  # the process forbids inspection, so the upper bound stands
             continue

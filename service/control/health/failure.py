@@ -61,7 +61,12 @@ class Cause:
 
 
 def find_causes(
-    generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int] | None = None
+    generation: Generation,
+    members: Iterable[int],
+    seen: Seen,
+    holders: Container[int] | None = None,
+    *,
+    can_retry_hang: bool = True,
 ) -> dict[int, Cause]:
     """Return the failure cause of each failed member, by host.
 
@@ -73,7 +78,7 @@ def find_causes(
     causes = {number: _diagnose_host(rank(number), number, seen, was_ready) for number in members}
     failures = {number: cause for number, cause in causes.items() if cause is not None}
     alive = [number for number in members if number not in failures]
-    hung = find_hung_ranks(generation, alive, seen, holders or members)
+    hung = find_hung_ranks(generation, alive, seen, holders or members, can_retry=can_retry_hang)
     return failures | {
         number: Cause("HANG", describe_hang(rank(number), stuck), stuck.step, stuck.stack)
         for number, stuck in hung.items()

@@ -15,18 +15,21 @@ HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_b
 
 
 def find_hung_ranks(
-    generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int]
+    generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int], *, can_retry: bool = True
 ) -> dict[int, Stuck]:
     """Return the evidence for each hung member, by host. `holders` are the hosts whose ranks hold the state.
 
     - A rank is hung only while a peer waits for it, and not if most ranks stall: they may share a slow disk.
     - A rank stopped by a signal is hung even if no peer waits for it.
     - Conclusive evidence counts even if most ranks stall.
-    - Early evidence counts only against one node, for which all other ranks wait.
+    - Early evidence counts only against one node, for which all other ranks wait. A long pause must not exceed
+      the retry budget, so it also needs a retry that is left (`can_retry`).
     - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)
-    suspects = _find_suspects(generation, members, seen) or _find_early_suspects(generation, members, seen)
+    suspects = _find_suspects(generation, members, seen)
+    if can_retry and not suspects:
+        suspects = _find_early_suspects(generation, members, seen)
     holding = [number for number in members if number in holders]
     if not set(holding) <= suspects.keys():
         return suspects

@@ -16,6 +16,7 @@ from service.control.health.failure import (
     find_causes,
     is_last,
     select_most_severe,
+    within_budget,
 )
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
@@ -220,7 +221,7 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     Return None during the grace period of a member that only its peers report as lost.
     """
     members = [number for number in newest_plan.hosts if number in draft.wanted_hosts()]
-    causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
+    causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts, can_retry_hang=_can_retry_hang(draft))
     if draft.next is not None:
         causes |= _find_blocking_failures(draft, draft.next, causes)
     losses = collect_peer_losses(newest_plan, members, draft.seen)
@@ -248,6 +249,10 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     return causes
 
 
+def _can_retry_hang(draft: Draft) -> bool:
+    return within_budget(draft.job.spec, "HANG", draft.snapshot.past)
+
+
 def _wait_for_reports(draft: Draft) -> bool:
     """Start or continue the grace period for hosts to report a lost rank. Return False once it is over."""
     since = draft.live.symptom_at or draft.now
@@ -268,9 +273,8 @@ def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]
 def _find_blocking_failures(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
     """Return the failures that keep live members from reaching the step at which the planned generation starts."""
     staying = [number for number in draft.live.hosts if number in draft.wanted_hosts() and number not in known]
-    failures = {
-        number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items() if cause.kind == "HANG"
-    }
+    causes = find_causes(draft.live, staying, draft.seen, can_retry_hang=_can_retry_hang(draft))
+    failures = {number: cause for number, cause in causes.items() if cause.kind == "HANG"}
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
         return failures
     unresponsive = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]

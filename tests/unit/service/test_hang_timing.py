@@ -17,7 +17,7 @@ from service.controller.reconciler import PROGRESS_INTERVAL
 from tests.builders import live, report
 from workers.common.wire.activity import Activity
 from workers.host.hang_evidence import STACK_TIMEOUT_SECONDS
-from workers.host.hang_rules import ProcessSample, add_sample, detect_hang
+from workers.host.hang_rules import ProcessCounters, ProcessSample, add_sample, detect_hang
 from workers.host.supervised_rank import RANK_POLL_SECONDS
 
 GROUP = live(hosts=(1, 2, 3, 4))
@@ -28,6 +28,7 @@ LAST_STEP = 4
 REACTION_SECONDS = STACK_TIMEOUT_SECONDS + PROGRESS_INTERVAL.total_seconds()
 """The host reads the stack before it reports, and the controller may notice the report only at its next resync."""
 HANG_SECONDS = 400
+STILL = ProcessCounters()
 
 
 @dataclass(frozen=True)
@@ -39,10 +40,14 @@ class Span:
     cores: float = 1.0
     threads: str = "RS"
     is_compiling: bool = False
+    io_per_second: float = 0.0
+    growth_per_second: float = 0.0
+    """Of the resident memory, in bytes."""
+    waits_per_second: float = 0.0
 
 
-def asleep(activity, seconds, threads="S"):
-    return Span(activity, seconds, 0.0, threads)
+def asleep(activity, seconds, threads="S", **rates):
+    return Span(activity, seconds, 0.0, threads, **rates)
 
 
 def draw_passes(rng, count=4):
@@ -83,11 +88,13 @@ def list_diagnoses(rng, timeline, has_progress):
     at = rng.uniform(0, RANK_POLL_SECONDS)
     cpu = 0.0
     for counter, (end, step, usual, span) in enumerate(timeline):
+        rates = (span.io_per_second, span.growth_per_second, span.waits_per_second)
         while at < end:
             cpu += span.cores * RANK_POLL_SECONDS
             progress = counter if has_progress else None
             threads = frozenset(span.threads)
-            sample = ProcessSample(at, "S", cpu, span.activity, step, span.is_compiling, 0, progress, threads)
+            counters = ProcessCounters(*(int(rate * at) for rate in rates)) if any(rates) else STILL
+            sample = ProcessSample(at, "S", cpu, span.activity, step, span.is_compiling, 0, progress, threads, counters)
             history = add_sample(history, sample)
             stuck = detect_hang(history, usual, PATIENCE)
             stuck = stuck and msgspec.structs.replace(stuck, seconds=0.0)
@@ -123,6 +130,12 @@ HANGS = {
     "an infinite loop": ((2,), Span(Activity.COMPUTE, HANG_SECONDS), ()),
     "a thread blocked in the device's driver": ((2,), asleep(Activity.COMPUTE, HANG_SECONDS, "SD"), ()),
     "a deadlock in the dataset": ((2,), asleep(Activity.FETCH, HANG_SECONDS), ()),
+    "a hung device that the rank polls": ((2,), asleep(Activity.COMPUTE, HANG_SECONDS, waits_per_second=1000), ()),
+    "an infinite loop in the dataset that logs, and shares the GIL": (
+        (2,),
+        Span(Activity.FETCH, HANG_SECONDS, io_per_second=1000, waits_per_second=1),
+        (),
+    ),
     "an infinite loop in the optimizer": ((2,), Span(Activity.APPLY, HANG_SECONDS), ()),
     "all devices of a node": ((3, 4), asleep(Activity.COMPUTE, HANG_SECONDS), ()),
     "a frozen node": ((3, 4), asleep(Activity.COMPUTE, HANG_SECONDS), (3, 4)),
@@ -151,6 +164,10 @@ DELAYS = {
     "a slow checkpoint": {(2, 2): [asleep(Activity.SAVE, 500)]},
     "a long evaluation": {(2, 2): [Span(Activity.EVALUATE, 900)]},
     "a loader thread that waits for a disk": {(2, 2): [asleep(Activity.FETCH, 160, "SD")]},
+    "a thread that downloads a file at 20 KB/s": {(2, 2): [asleep(Activity.FETCH, 160, io_per_second=20e3)]},
+    "a dataset that retries once a minute": {(2, 2): [asleep(Activity.FETCH, 160, waits_per_second=1 / 60)]},
+    "a dataset that builds an index": {(2, 2): [Span(Activity.FETCH, 160, growth_per_second=1e6)]},
+    "a compilation in the user's own code": {(2, 2): [Span(Activity.COMPUTE, 160, growth_per_second=1e6)]},
     "a data server that stalls two nodes": {(host, 2): [asleep(Activity.FETCH, 160)] for host in (1, 2)},
     "a data server that stalls all nodes": {(host, 2): [asleep(Activity.FETCH, 900)] for host in NODES},
     "a data server that has stalled before": {
@@ -167,6 +184,13 @@ DELAYS = {
 @pytest.mark.parametrize("name", DELAYS)
 def test_a_delay_is_not_a_hang(name):
     assert detect(DELAYS[name])[0] == set()
+
+
+def test_endless_retries_get_the_activity_timeout():
+    extras = {(2, 2): [asleep(Activity.FETCH, HANG_SECONDS, waits_per_second=1)]}
+    hung, seconds = detect(extras)
+    assert hung == {2}
+    assert 170 < seconds < 190
 
 
 def test_a_hang_after_long_pauses_gets_at_most_the_activity_timeout():

@@ -561,6 +561,17 @@ def test_earlier_deadline_overrides_a_previous_notice() -> None:
     assert [item.leaves_by for item in marked.hosts] == [at(20)]
 
 
+@pytest.mark.parametrize(("earlier_hangs", "expected"), [(4, "DOOMED"), (5, "WANTED")])
+def test_the_early_hang_timeout_needs_a_retry(earlier_hangs: int, expected: str) -> None:
+    seen = {}
+    for number, how in {1: "waiting", 2: "idle", 3: "waiting"}.items():
+        stuck = Stuck(how, "fetch", 7, 72.0, is_early=True)
+        seen[number] = replace(report(number), report=msgspec.structs.replace(report(number).report, stuck=stuck))
+    past = (PastFailure("HANG", 1, "hung"),) * earlier_hangs
+    decision = turn(running(), of_three(), three(), seen, past=past)
+    assert states(decision)[2] == expected
+
+
 def test_hang_is_detected_while_a_generation_is_planned() -> None:
     grown = turn(
         running(desired_ranks=4), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: report(4, "ready", received=0)}

@@ -2,11 +2,15 @@
 
 import itertools
 import os
+import subprocess
+import sys
+import time
 from collections.abc import Iterable
 from types import SimpleNamespace
 
 import pytest
 
+from tests.eventually import eventually
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.reports import RankReport, Stuck
 from workers.host import hang_evidence
@@ -108,7 +112,7 @@ def page(tmp_path):
 def watch(tmp_path, monkeypatch, request):
     """A function that samples a rank without CPU use once per simulated second, and returns the last diagnosis."""
     clock = itertools.count()
-    monkeypatch.setattr(hang_evidence, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(hang_evidence, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: next(clock)}))
     monkeypatch.setattr(hang_evidence, "_stack", lambda pid: "")
     process = SimpleNamespace(folder=tmp_path, pid=os.getpid(), output=Output(tmp_path / "none"))
     watcher = hang_evidence.HangWatcher(process, PATIENCE, is_script=getattr(request, "param", "") == "script")
@@ -172,3 +176,54 @@ def test_a_script_and_a_new_generation_have_no_early_timeout(page, watch, step_s
 def test_a_runnable_thread_without_cpu_time_suspends_the_early_timeout(page, watch):
     page.enter(Activity.COMPUTE, 7)
     assert watch(100, step_seconds=9, pids=(os.getpid(),)) is None  # this thread runs while it reads the states
+
+
+RUN_LINES = """
+import os, sys, threading, time
+data = b"x" * (2 << 20)
+print(flush=True)
+for line in sys.stdin:
+    exec(line)
+"""
+
+
+@pytest.fixture
+def child():
+    """A process that executes lines. Its function `run` returns once the line has printed and the process blocks."""
+    command = [sys.executable, "-SI", "-c", RUN_LINES]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as process:
+
+        def run(line=""):
+            process.stdin.write(line and f"{line}\n")
+            assert process.stdout.readline()
+            eventually(lambda: hang_evidence.sample_process(process.pid).state == "S")
+
+        run()
+        yield SimpleNamespace(pids=(process.pid,), run=run)
+        process.kill()
+
+
+@pytest.mark.parametrize(
+    ("phase", "line", "is_progress"),
+    [
+        (Activity.COMPUTE, "open(os.devnull, 'wb').write(data)", True),
+        (Activity.COMPUTE, "more = data * 4", True),
+        (Activity.COMPUTE, "time.sleep(0.001)", False),
+        (Activity.FETCH, "time.sleep(0.001)", True),
+    ],
+    ids=["I/O", "memory", "a pass that polls", "a dataset that polls"],
+)
+def test_progress_of_a_real_process_restarts_the_early_timeout(page, watch, child, phase, line, is_progress):
+    page.enter(phase, 7)
+    assert watch(40, 9, child.pids) is None
+    child.run(f"{line}; print(flush=True)")
+    assert (watch(40, 9, child.pids) is None) == is_progress
+
+
+@pytest.mark.parametrize(
+    ("call", "is_hang"), [("time.sleep(150)", False), ("time.sleep(3600)", True), ("threading.Event().wait()", True)]
+)
+def test_a_sleep_that_ends_within_20_steps_is_no_hang(page, watch, child, call, is_hang):
+    child.run(f"print(flush=True); {call}")
+    page.enter(Activity.FETCH, 7)
+    assert (watch(80, 9, child.pids) is not None) == is_hang
