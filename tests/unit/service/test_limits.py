@@ -12,6 +12,7 @@ from tests.messages import has_code
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import MAX_HEADER_BYTES, Outgoing
 from workers.common.errors import PeerLost, ProgramError, UnfitNode
+from workers.common.jobfolder.aliases import AliasError, resolve_aliases
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NUMBER, MAX_RANKS
 from workers.common.spec.model import Layout
@@ -58,6 +59,16 @@ def test_a_replica_may_not_exceed_the_largest_job():
     job = spec(ranks={}, shards=2)
     refusal = check_layout_request("job", job, Layout(tensor=64, stages=1024, optimizer=2), None)
     assert has_code(refusal, "replica_too_large", count=2 * MAX_RANKS, most=MAX_RANKS)
+    layout = spec(ranks={"initial": 1024}, shards=1024, layout={"tensor": 128, "stages": 1024}).layout
+    assert check_replica_size(layout), "this is the only error: none recommends more ranks than a job may have"
+
+
+def test_too_many_micro_batches_are_reported_for_the_field_that_the_user_has_set():
+    assert resolve_aliases({"global_batch_size": 2 * MAX_RANKS, "micro_batch_size": 2})["shards"] == MAX_RANKS
+    with pytest.raises(AliasError) as raised:
+        resolve_aliases({"global_batch_size": MAX_RANKS + 1, "micro_batch_size": 1})
+    assert raised.value.field == "global_batch_size"
+    assert has_code(raised.value.problem, "batch_too_many_micro_batches", most=MAX_RANKS)
 
 
 @pytest.mark.parametrize("excess", [0, 1])

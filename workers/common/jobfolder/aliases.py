@@ -22,6 +22,8 @@ ALIASES = (*LAYOUT_ALIASES, MICRO_BATCH, GLOBAL_BATCH)
 UNIT_SECONDS = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
 DURATION_TERM = rf"([0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_SECONDS)}) ?"
 DURATION = f"({DURATION_TERM})+"
+MAX_MICRO_BATCHES = 1 << 16
+"""The limit of `shards`, for the error of a user who has set `global_batch_size` instead."""
 MAX_QUANTITY_CHARACTERS = 100
 """A longer string is not read as a duration or a size."""
 
@@ -63,6 +65,9 @@ def resolve_aliases(fields: Json) -> Json:
     micro_batch_count = _divide_batch(total, _parse_size("shard_batch", size), "batch_not_size_multiple")
     if count is not None and _parse_size("shards", count) != micro_batch_count:
         raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_shards_conflict", shards=count, size=size))
+    if micro_batch_count > MAX_MICRO_BATCHES:
+        problem = Reason.of("batch_too_many_micro_batches", count=micro_batch_count, most=MAX_MICRO_BATCHES)
+        raise AliasError(GLOBAL_BATCH, total, problem)
     return fields | {"shards": micro_batch_count}
 
 

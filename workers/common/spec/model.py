@@ -16,6 +16,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import (
     HIDDEN,
     MAX_NUMBER,
+    MAX_RANKS,
     BoundedCount,
     Bytes,
     CheckpointStep,
@@ -834,7 +835,8 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     least = 1 if low <= (spec.layout.min or 0) else low
     begin = first if low <= first <= most else 1
     for name, ranks in (("min", least), ("initial", begin), ("max", most)):
-        if ranks > 1 and (why := check_replica_multiple(ranks, each)) is not None:
+        # No rank count would fit a larger replica, which admission refuses by itself.
+        if ranks > 1 and each <= MAX_RANKS and (why := check_replica_multiple(ranks, each)) is not None:
             yield ("ranks", "layout"), Reason.of("ranks_layout_conflict", field=name, value=ranks, why=why)
             break
     if spec.layout.min is not None and low > spec.layout.min:
