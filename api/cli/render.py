@@ -27,6 +27,9 @@ OWNERSHIP = ("owner", "team", "priority")
 TYPE_LABELS = ["cpu-type", "npu-type", "gpu-type"]
 CLASS_LABELS = ["cpu-class", "npu-class", "gpu-class"]
 MAX_JOBS_NAMED = 5
+MAX_STATUS_METRICS = 50
+STANDARD_METRICS = ("loss", "eval_loss", "gradient_norm", "learning_rate")
+"""A status shows these, however many metrics the job has."""
 UNTRUNCATED_WIDTH = 24
 """Width up to which a cell is never truncated, in characters."""
 MIN_WRAP_WIDTH = 12
@@ -435,8 +438,11 @@ def _format_metrics(job: Json, sources: Sequence[Json]) -> list[str]:
         if 0 < (metrics.get("mfu") or 0) <= 1:  # a program's own metric of this name may be a percentage already
             parts.append(f"MFU {metrics.pop('mfu'):.1%}")
         lines.append("  ".join(parts))
-    if metrics:
-        lines.append("  ".join(f"{name} {format_cell(value)}" for name, value in sorted(metrics.items())))
+    shown = sorted(metrics, key=lambda name: (name not in STANDARD_METRICS, "/" in name, name))[:MAX_STATUS_METRICS]
+    if shown:
+        lines.append("  ".join(f"{name} {format_cell(metrics[name])}" for name in sorted(shown)))
+    if len(metrics) > len(shown):
+        lines.append(f"and {len(metrics) - len(shown):,} more metrics, which `muster metrics {job['id']}` lists")
     return lines
 
 

@@ -71,6 +71,14 @@ def test_the_job_list_has_age_and_loss():
     assert (row["age"], row["loss"]) == ("2 h 0 min", 0.25)
 
 
+def test_a_status_with_thousands_of_metrics_is_short_and_has_the_loss():
+    metrics = {f"expert_load_{index}": 1.0 for index in range(6144)} | {"loss": 0.25}
+    text = job_text(JOB | {"metrics": metrics})
+    assert len(text) < 2000
+    assert "loss 0.25" in text
+    assert "6,095 more" in text
+
+
 @pytest.mark.parametrize(("step", "total", "shown"), [(0, 0, None), (7, 0, "7"), (0, 12, "0/12")])
 def test_an_unknown_step_count_is_omitted(step, total, shown):
     job = JOB | {"step": step, "steps_total": total}
