@@ -51,6 +51,8 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
         text = Reason.of("diff_gradients", step=step, name=abridge(blocks) or "-")
         if micro_batches:
             text = Reason.of("diff_losses", what=text, shards=abridge([*map(str, micro_batches)]))
+    elif count and len(hashes) > 1 and one.step != other.step:
+        text = Reason.of("diff_lengths", count=count, first=one.step, second=other.step)
     elif count:
         text = Reason.of("diff_weights" if len(hashes) > 1 else "diff_none", count=count)
     else:

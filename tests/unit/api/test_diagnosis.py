@@ -9,6 +9,7 @@ from service.control.decide import Decision
 from service.control.state.job import Phase
 from service.control.state.observation import Node
 from tests.builders import NOW, host, live
+from tests.messages import has_code
 from tests.unit.api.bench import Bench
 from workers.common.messages.reason import Reason
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, list_digest_changes, pack_digests
@@ -17,14 +18,14 @@ from workers.common.wire.reports import Record
 SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient"), samples="<b>x</b>.jsonl")
 
 
-def train(bench, wrong=99, initial=0, numerics=(), is_from_device=False, **spec):
+def train(bench, wrong=99, initial=0, numerics=(), is_from_device=False, end=12, **spec):
     """Store a finished job that skipped step 2, and whose block `head` deviates from step `wrong` on."""
     job = bench.submit(**spec).json()["id"]
     stores = bench.lead()
     stores.jobs.show_nodes([Node(name, f"node-{name}", {"CPU": 4.0}) for name in "ab"], NOW)
     known = stores.jobs.load(job)
     numeric_class = {"device": "CPU", "data": "0", **dict(numerics)}
-    done = replace(known.snapshot.job, phase=Phase.SUCCEEDED, step=12, steps_total=12, numeric_class=numeric_class)
+    done = replace(known.snapshot.job, phase=Phase.SUCCEEDED, step=end, steps_total=end, numeric_class=numeric_class)
     done = replace(done, generation=1, result={"weights_sha256": str(wrong)})
     stores.jobs.commit(known, Decision(done, live(from_step=0), (host(1), host(2))), NOW)
     records = [Record("anomaly", 1, 2, str(SKIPPED), 0.0, SKIPPED.parts)]
@@ -54,6 +55,11 @@ def test_a_diff_names_the_step_and_the_cause(bench, change, cause):
     found = bench.user.get(f"/v1/jobs/{train(bench)}/diff?other={train(bench, 7, **change)}").json()
     assert (found["step"], found["micro_batches"], found["blocks"]) == (7, [1], ["head"])
     assert [each["kind"] for each in found["causes"]] == [cause]
+
+
+def test_a_diff_of_a_longer_job_does_not_blame_the_weights(bench):
+    found = bench.user.get(f"/v1/jobs/{train(bench)}/diff?other={train(bench, 100, end=20, steps=20)}").json()
+    assert has_code(found["text"], "diff_lengths", first=12, second=20)
 
 
 @pytest.mark.parametrize(("is_from_device", "events"), [(False, ["DIVERGENCE"]), (True, [])])
