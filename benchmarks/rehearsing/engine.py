@@ -3,7 +3,8 @@
 import hashlib
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import copy
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -143,7 +144,7 @@ def _create_model(partition: Partition) -> Any:
 
 def prepare(partition: Partition, sampling: Sampling, *, is_newcomer: bool) -> Prepared:
     """Return a member's program. A newcomer has tensors of its own, with other values than it must copy."""
-    state = create_state(partition.share, 0.0) if is_newcomer else replace(partition.state)
+    state = create_state(partition.share, 0.0) if is_newcomer else copy(partition.state)
     probe = {name: hashlib.sha256(name.encode()).hexdigest() for name in ("sample_ids", "weights", "gradient")}
     engine = SimulatedStep(partition, sampling)
     return Prepared(engine, state, numeric_cpu(), [], partition.origins, cast(Any, None), lambda *_: probe)

@@ -109,7 +109,8 @@ class State:
 
     def describe_all(self, names: Iterable[str]) -> dict[str, Readable]:
         """Return `describe` of each name."""
-        return {name: self.describe(name) for name in names}
+        describe = self.arrays.describe if isinstance(self.arrays, LazyArrays) else self.arrays.__getitem__
+        return {name: describe(name) for name in names}
 
     def count_bytes(self, names: Iterable[str]) -> int:
         """Return the size of some tensors."""

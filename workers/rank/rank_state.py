@@ -62,7 +62,7 @@ from workers.rank.state_sync import StateExtras, undoing
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_monitor import StepMonitor
 from workers.rank.step_profiler import Profiling
-from workers.rank.tensor_names import TensorNames
+from workers.rank.tensor_names import GenerationTensors, TensorNames
 
 
 class RankState:
@@ -135,8 +135,6 @@ class RankState:
         if self.replay is None:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
             notes += tuple(check_remaining_schedule(self._describe_schedule(), self.state, loaded.head))
-        if not loaded.step:
-            self.step_monitor.initial_weights = self._digest_weights()
         self.holds_state = True
         report = self.channel.report
         self.channel.update_report(
@@ -147,11 +145,16 @@ class RankState:
             notes=report.notes + tuple(note for note in notes if note not in report.notes),
         )
 
-    def _digest_weights(self) -> dict[str, int]:
+    def digest_initial_weights(self, tensors: GenerationTensors) -> None:
+        """Hash the weights of which this rank is the first holder, if the generation starts the job."""
+        is_start = tensors.plan.restore is not None and self.state.step == 0
+        names = tensors.select_first_copies(self.state.weights) if is_start else frozenset()
         model = self.engine.model
-        if model.device_gradients is None:
-            return {name: digest_array(self.state.read(name), name) for name in self.state.weights}
-        return digest_values({name: cast(DeviceArray, model.transfer.get_value(name)) for name in self.state.weights})
+        if model.device_gradients is None or not names:
+            digests = {name: digest_array(self.state.read(name), name) for name in names}
+        else:
+            digests = digest_values({name: cast(DeviceArray, model.transfer.get_value(name)) for name in sorted(names)})
+        self.step_monitor.initial_weights = add_digests(digests.values()) if is_start else None
 
     def _name_tensors(self) -> TensorNames:
         model = self.engine.model

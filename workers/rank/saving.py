@@ -55,6 +55,23 @@ class StartedSave:
     hosts: tuple[int, ...]
 
 
+class EncodedOrigins(Mapping[str, Json]):
+    """Origins as a manifest stores them. They are converted on use, because a writer saves few of its tensors."""
+
+    def __init__(self, origins: Origins) -> None:
+        self._origins = origins
+
+    def __getitem__(self, name: str) -> Json:
+        encoded: Json = msgspec.to_builtins(self._origins[name])
+        return encoded
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._origins)
+
+    def __len__(self) -> int:
+        return len(self._origins)
+
+
 class SaveRequest:
     """Tracks whether a requested checkpoint is still outstanding."""
 
@@ -350,7 +367,7 @@ class Checkpointing:
             frozenset(state.weights),
             (state_peers.index(rank), len(state_peers)),
             self.duplicates,
-            msgspec.to_builtins(self.origins),
+            EncodedOrigins(self.origins),
             stable,
             frozen,
         )

@@ -52,8 +52,8 @@ class StepMonitor:
         """The event of a checked step that is applied after lasting spikes."""
         self.samples = ""
         """The samples that caused the anomaly, once they are known."""
-        self.initial_weights: Mapping[str, int] = {}
-        """The digests of this rank's weights, if it has loaded them before step 1."""
+        self.initial_weights: int | None = None
+        """This rank's part of the digest of the weights, in a generation that starts the job."""
         self._reading: StepReading | None = None
         self._headers: tuple[Header, ...] = ()
         self._records = NO_RECORDS
@@ -61,10 +61,9 @@ class StepMonitor:
         self._is_first_step = False
         """Whether the step is the first of its generation."""
 
-    def annotate_header(self, header: Header, tensors: GenerationTensors, digests: Mapping[str, int]) -> Header:
+    def annotate_header(self, header: Header, digests: Mapping[str, int]) -> Header:
         """Add this rank's part of the fingerprint to the header of an all-reduce."""
-        weights = self.initial_weights if header.step == 0 else {}
-        initial = add_digests(map(weights.__getitem__, tensors.select_first_copies(weights))) if weights else None
+        initial = self.initial_weights if header.step == 0 else None
         return replace(header, contribution=add_digests(digests.values()), initial_weights=initial)
 
     def begin(self, tensors: GenerationTensors, headers: tuple[Header, ...], records: StepRecords) -> None:
@@ -172,8 +171,7 @@ class StepMonitor:
         members = zip(plan.members, indices, strict=True)
         ranks = tuple(RankAssignment(each.host, each.begin, each.end, index) for each, index in members)
         weights = [header.initial_weights for header in self._headers if header.initial_weights is not None]
-        is_complete = bool(weights) and plan.restore is not None
-        initial = add_digests(weights) if is_complete else None
+        initial = add_digests(weights) if weights else None
         return FingerprintSchema(plan.generation, self._tensors.table.order.blocks, ranks, partitions, initial)
 
 

@@ -185,6 +185,7 @@ class Trainer:
         reconcile(generation)
         rank_state.holds_state = True
         rank_state.checkpointing.duplicates = generation.tensors.duplicates
+        rank_state.digest_initial_weights(generation.tensors)
         self._replica_sync = create_step_sync(generation)
         rank_state.reporting.enter(rank_state.state.step, generation.group.rank, generation.group.size)
         rank_state.saving.enter(generation.plan, rank_state.state.step)
@@ -235,7 +236,7 @@ class Trainer:
         # All-gather the headers, and exchange the partial sums.
         own_records = computed.records if generation.groups.reports_loss else ()
         header = generation.make_header(own_records)
-        header = rank_state.step_monitor.annotate_header(header, generation.tensors, computed.digests)
+        header = rank_state.step_monitor.annotate_header(header, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
         generation.report_committed_steps(totals.headers)

@@ -122,4 +122,5 @@ def _request_weights(group: Group, sources: Sequence[int], holders: Holders, nam
 
 def _describe_weights(state: State, names: Sequence[str]) -> list[Named]:
     arrays = state.describe_all(names).items()
-    return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]
+    types = {dtype: dtype.name for dtype in {array.dtype for _, array in arrays}}  # NumPy formats a name on each use
+    return [(name, "float32" if name in state.half_stored else types[each.dtype], each.shape) for name, each in arrays]

@@ -149,7 +149,6 @@ def test_34_ranks_take_the_first_step_of_lora_on_qwen3_30b_a3b():
     trained = [[each.name for each in share.trained] for share in shares]
     true = draw_stats({*weights[0], *weights[1]})
     names = [TensorNames(trained[part], trained[part], shares[part].shapes, weights[part]) for part in range(2)]
-    initial = [select(true, each).digests for each in weights]
 
     def act(rank, group):
         part = rank.rank % 2
@@ -164,8 +163,8 @@ def test_34_ranks_take_the_first_step_of_lora_on_qwen3_30b_a3b():
         reduce = create_all_reduce(rank.plan, group, find_groups(rank.plan, rank.rank), lay_out([]), aligned_zeros)
         tensors = names[part].exchange(rank.plan, rank.rank, partial(gather_bytes, reduce, HEADER))
         monitor = StepMonitor(AnomalyPolicy(), 1, 1, [0])
-        monitor.initial_weights = initial[part]
-        monitor.begin(tensors, reduce.gather_headers(monitor.annotate_header(HEADER, tensors, {})), RECORDS)
+        monitor.initial_weights = add_digests(map(true.digests.get, tensors.select_first_copies(weights[part])))
+        monitor.begin(tensors, reduce.gather_headers(monitor.annotate_header(HEADER, {})), RECORDS)
         commit = StepCommit()
         commit.agree(HEADER, reduce, tensors.table, RECORDS, select(true, trained[part]))
         fingerprint = monitor.take_fingerprint(commit.stats, SimpleNamespace(device_gradients=None))
