@@ -14,10 +14,11 @@ hosts, and the conformance check is off.
 **Protocol.** Up to 1,024 members run a rank's own session and training loop over loopback connections: the rendezvous,
 three steps, a regroup after one member is killed and replaced, a checkpoint, and the final hash. They have the recipe's
 tensor names, and one micro-batch each with its default metrics. The passes, the optimizer, the hosts and the controller
-are simulated. Each tensor has one element, and the all-reduce's messages are empty. Up to 32 members share a process as
-threads, and their polling intervals are stretched to match the oversubscription. A phase's row has the mean CPU time
-of a rank, that of the slowest training thread, and the most bytes that a rank sent or received. Failure detection is
-the CPU time along the longest chain of ranks that noticed each other's exit. A heartbeat is what HCCL adds each second.
+are simulated. Each tensor has one element. No gradient passes through the host, as with HCCL, so beyond 32 ranks a step
+exchanges only headers. Up to 32 members share a process as threads, and their polling intervals are stretched to match
+the oversubscription. A phase's row has the mean CPU time of a rank, that of the slowest training thread, and the most
+bytes that a rank sent or received. Failure detection is the CPU time along the longest chain of ranks that noticed each
+other's exit. A heartbeat is what HCCL adds each second.
 
 **Time.** The controller, the databases on PostgreSQL and the API take the guide's 256-rank job through 500,000 steps of
 9 s on a simulated clock, beside other teams' jobs. It meets 30 failures, node replacements, a controller failover, a
