@@ -38,8 +38,6 @@ from workers.isolation.sandbox import open_sandbox
 
 RELAYED = "rank", "exit", "stuck", "usage", "standby", "survey", "listens"
 """The fields of a report that the team's half decides."""
-MAX_PENDING_BYTES = 256 << 20
-"""Above this size of records that the controller has not collected, the team's half is made to wait."""
 SAMPLE_SECONDS = 0.5
 """The shortest interval between two checks."""
 SAMPLING_LOAD = 0.05
@@ -62,6 +60,7 @@ class IsolatedHost(Host):
         """See RankHost.end."""
         with self._launching:
             self._is_over.set()
+        self._outbox.close()
         return clear(self._mark, self._folder)
 
     def strike(self, fault: str, others: list[str]) -> str:
@@ -139,8 +138,6 @@ class IsolatedHost(Host):
                 seq = message.seq
             else:
                 self._outbox.add(message)
-            while self._outbox.size > MAX_PENDING_BYTES and not self._is_over.wait(SAMPLE_SECONDS):
-                pass
 
     def _relay(self, report: HostReport, *, is_update: bool) -> None:
         has_crashed = report.exit is not None and report.exit.code != 0
@@ -176,5 +173,6 @@ class IsolatedHost(Host):
                 if why:
                     rank = replace(rank, state="failed", failure=Failure(kind, why, "", rank.applied))
                 self._update_report(rank=rank, exit=self._report.exit or Exit(None, int(signal.SIGKILL), False, ""))
+        self._outbox.close()
         self._gateway.close()
         kill_processes(self._box, self._mark.__eq__)

@@ -12,30 +12,41 @@ from workers.common.wire.reports import Batch, Record
 # Batch limits, chosen so that any batch fits in one frame.
 MAX_BATCH_RECORDS = 5000
 MAX_BATCH_CHARACTERS = 2_000_000
+MAX_PENDING_BYTES = 256 << 20
+"""Above this size of records that the controller has not collected, whoever adds more waits."""
 
 
 class Outbox:
-    """A thread-safe queue of unacknowledged records."""
+    """A thread-safe, bounded queue of unacknowledged records."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._changed = threading.Condition()
+        self._is_closed = False
         self._records: deque[Record] = deque()
         self._first = 1
-        self.size = 0
+        self._size = 0
         """The approximate memory of the records, in bytes."""
 
     def add(self, records: tuple[Record, ...]) -> None:
-        """Keep records until they are acknowledged."""
-        with self._lock:
+        """Keep records until they are acknowledged, and wait while the outbox is full."""
+        with self._changed:
             self._records.extend(records)
-            self.size += sum(map(_measure, records))
+            self._size += sum(map(_measure, records))
+            self._changed.wait_for(lambda: self._size <= MAX_PENDING_BYTES or self._is_closed)
+
+    def close(self) -> None:
+        """End all waits, because the rank has been terminated. The records can still be collected."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
 
     def after(self, last: int) -> Batch:
         """Drop the records up to number `last`, and return the next batch."""
-        with self._lock:
+        with self._changed:
             while self._records and self._first <= last:
-                self.size -= _measure(self._records.popleft())
+                self._size -= _measure(self._records.popleft())
                 self._first += 1
+            self._changed.notify_all()
             batch: list[Record] = []
             characters = 0
             for record in islice(self._records, MAX_BATCH_RECORDS):
@@ -46,7 +57,7 @@ class Outbox:
             return Batch(self._first + len(batch) - 1, tuple(batch), len(batch) == len(self._records))
 
     def __len__(self) -> int:
-        with self._lock:
+        with self._changed:
             return len(self._records)
 
 

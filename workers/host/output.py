@@ -38,11 +38,16 @@ class RateLimit:
             "A team admin can raise log_mib_per_hour with `muster retention set --log-rate MIB`]"
         )
 
-    def has_room(self) -> bool:
-        """Return whether more output may be logged now."""
+    def refill(self) -> None:
+        """Add the allowance since the previous call. All of it counts if the reader was blocked for over an hour."""
         before = self._refilled
         self._refilled = self._clock()
-        self._balance = min(self._capacity, self._balance + (self._refilled - before) * self._capacity / 3600)
+        allowance = (self._refilled - before) * self._capacity / 3600
+        self._balance = min(self._balance + allowance, max(self._capacity, self._balance, allowance))
+
+    def has_room(self) -> bool:
+        """Return whether more output may be logged now."""
+        self.refill()
         return self._balance > 0
 
     def charge(self, lines: list[str]) -> None:

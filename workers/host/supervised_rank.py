@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -22,7 +23,7 @@ from workers.host.cann import CompilerWatcher
 from workers.host.disk_faults import attribute_crash, attribute_failure, probe_job_disks
 from workers.host.hang_evidence import IN_STEPS, HangWatcher, sample_process
 from workers.host.hang_rules import StartupClock
-from workers.host.outbox import Outbox
+from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.host.output import RateLimit
 from workers.host.process import RankProcess
 from workers.host.redactor import Redactor
@@ -216,12 +217,20 @@ class SupervisedRank:
         return stuck and msgspec.structs.replace(stuck, stack=self._redactor.mask_text(stuck.stack))
 
     def _take_lines(self, *, is_over: bool = False) -> None:
-        """Move new log lines to the outbox."""
+        """Move new log lines to the outbox.
+
+        This waits while the outbox is full, even without lines, so that a rank that waits for it is not taken as hung.
+        """
         with self._reading:
-            lines = list(self.process.output.take(self._log_limit, is_over=is_over))
+            self._log_limit.refill()
+            lines = iter(self.process.output.take(self._log_limit, is_over=is_over))
             step = self.report.applied
-            now = time.time()
-            self._outbox.add(tuple(Record("line", self.generation, step, line, now) for line in lines))
+            has_more = True
+            while has_more:
+                batch = [*islice(lines, MAX_BATCH_RECORDS)]
+                now = time.time()
+                self._outbox.add(tuple(Record("line", self.generation, step, line, now) for line in batch))
+                has_more = len(batch) == MAX_BATCH_RECORDS
 
 
 def _is_routine_progress(before: RankReport, now: RankReport) -> bool:

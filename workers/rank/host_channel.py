@@ -35,6 +35,10 @@ from workers.common.wire.reports import RankReport, Record
 MAX_RECORDS_PER_FRAME = 5000
 MAX_CHARACTERS_PER_FRAME = 4_000_000
 """A backlog of records, as after a long host stall, is split into frames that stay within both limits."""
+MAX_UNSENT_BYTES = 64 << 20
+"""With more records than this, the rank waits for its host, whose outbox may be full."""
+RECORD_BYTES = 200
+"""The approximate memory of a record, besides its name."""
 MIN_REPORT_INTERVAL_SECONDS = 0.1
 """Minimum interval between reports of routine training progress."""
 
@@ -58,6 +62,7 @@ class HostChannel:
         self.report = RankReport()
         """The latest report. Change it with `update_report`."""
         self._records: list[Record] = []
+        self._unsent_bytes = 0
         self._sent_at = 0.0
         self._storage_errors: dict[object, str] = {}
         self.storage_error = ""
@@ -80,7 +85,7 @@ class HostChannel:
         with self._report_lock:
             updated = msgspec.structs.replace(self.report, **changes)
             is_routine = updated.state == self.report.state == "training" and updated.notice == self.report.notice
-            is_deferred = is_routine and not self._may_send_progress()
+            is_deferred = is_routine and self._unsent_bytes <= MAX_UNSENT_BYTES and not self._may_send_progress()
             self.report = updated
         if not is_deferred:
             self.flush()
@@ -100,6 +105,7 @@ class HostChannel:
         """Add records, which are sent before the next report."""
         with self._report_lock:
             self._records.extend(records)
+            self._unsent_bytes += sum(RECORD_BYTES + len(record.name) for record in records)
 
     def flush(self) -> None:
         """Send the records, then the report: once the host has the report, it has the records before it."""
@@ -107,6 +113,7 @@ class HostChannel:
             with self._report_lock:  # a concurrently added record must not be lost
                 records = tuple(self._records)
                 self._records = []
+                self._unsent_bytes = 0
             self._sent_at = time.monotonic()
             longest_name = max((len(record.name) for record in records), default=0)
             per_frame = min(MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME // (longest_name + 1) + 1)

@@ -130,3 +130,11 @@ def test_logging_continues_after_a_program_truncates_its_output(tmp_path):
     path.write_text("next\n")
     marker, line = output.take()
     assert ("/dev/stdout" in marker, line) == (True, "next")
+
+
+def test_output_that_waited_for_a_blocked_reader_is_not_dropped(path: Path) -> None:
+    seconds = [0]
+    limit = RateLimit(1, lambda: seconds[0])
+    write(path, f"{'x' * 999}\n" * 3000)
+    seconds[0] = 3 * 3600
+    assert list(Output(path).take(limit)) == ["x" * 999] * 3000
