@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, together
+from tests.unit.workers.test_streaming import allocating_at_most
 from workers.collectives.group import Group
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
@@ -86,6 +87,22 @@ def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(monkeypatch):
 
     with members(2) as ranks:
         assert together(ranks, act) == [sha256_of(whole)] * 2
+
+
+def test_the_hash_streams_remote_weights_in_bounded_memory(monkeypatch):
+    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 1 << 16)
+    whole = {name: np.full(1 << 20, ord(name), np.float16) for name in "abcd"}
+
+    def act(rank, group):
+        names = ("a", "bcd")[rank.rank]
+        state = State({name: whole[name] for name in names}, tuple(names), half_stored=frozenset(names))
+        ranges = tuple((member.begin, member.end) for member in rank.plan.members)
+        tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
+        return weights_sha256(state, group, tree, Header(0, 0, 1, False, b"", ()), 2)
+
+    with members(2) as ranks, allocating_at_most(whole["a"].nbytes // 2):
+        found = together(ranks, act)
+    assert found == [sha256_of(whole, whole.keys())] * 2
 
 
 def test_the_hash_covers_the_averages_of_all_optimizer_shards_over_the_links_of_a_grid(monkeypatch):
