@@ -6,8 +6,6 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
 from workers.common.storage.verifying import find
 
-MAX_VERIFIED_BYTES = 64 << 20
-
 
 def list_checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
     """Return the summaries of a job's kept checkpoints, one per step and oldest first."""
@@ -19,7 +17,7 @@ def list_checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
 def find_start(storage: Storage, start: StartFrom) -> Checkpoint | None:
     """Return the intact checkpoint that `start` names, or None.
 
-    Of a large one, only the file sizes are checked. The new job's ranks verify its checksums when they load it.
+    Only the file sizes are checked. The new job's ranks verify the checksums when they load the tensors.
     """
     complete_copies(storage, target=start.job)  # it may be a branch that has not started
-    return find(storage, start.job, start.step, MAX_VERIFIED_BYTES)
+    return find(storage, start.job, start.step, must_read=lambda piece: False)

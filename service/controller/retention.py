@@ -3,7 +3,7 @@
 An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
 written to the database. `select_kept` lists those that stay in addition.
 
-Each rank reads its own files back before the checkpoint is published, so the controller checks only their sizes. It
+Each rank verifies its own files before the checkpoint is published, so the controller checks only their sizes. It
 reads the files that ranks of earlier releases have written.
 """
 

@@ -50,7 +50,9 @@ def expire_records(back: Backend, clock: RetentionClock, limits: RetentionLimits
 
 def _prune_checkpoints(back: Backend, job: str, reason: str) -> None:
     """Delete all but the final and the best checkpoint. After a crash, the next run completes this."""
-    numbers = find_intermediate(back.storage, job)
+    generations = back.queries.generations(job)
+    starts = [(row["seal"], row["from_step"]) for row in generations if row["seal"] and row["from_step"] is not None]
+    numbers = find_intermediate(back.storage, job, *max(starts, default=(0, 0)))
     back.cleanup.retention.forget_checkpoints(job, numbers, back.now(), reason)
     for number in numbers:
         retire(back.storage, job, number)

@@ -109,7 +109,7 @@ def _copy_object(source: FolderStorage, target: Storage, keys: Mapping[str, str]
         raise Unsupported(f"{source.place(keys[key])} vanished during the migration; run the command again")
     if (found := target.digest(key)) == wanted:
         return
-    write = target.put_stream if found is None else target.replace
-    write(key, source.read_stream(keys[key], 0, wanted[0]))
+    size = wanted[0]
+    target.upload(key, source.read_stream(keys[key], 0, size), size, overwrite=found is not None)
     if target.digest(key) != wanted:
         raise Unsupported(f"the copy of {key} has another SHA-256; check the object store and run the command again")

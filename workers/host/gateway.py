@@ -18,6 +18,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.fingerprints import fingerprints_folder
 from workers.common.storage.gateway import (
     LOCAL,
+    MAX_PARSED_BYTES,
     REMOTE,
     GatewayRequest,
     Reply,
@@ -33,17 +34,18 @@ from workers.common.storage.schemas import check_object
 from workers.common.storage.uploads import data_key
 from workers.common.wire.protocol import Work
 
-READS = frozenset({"read", "read_stream", "size", "digest"})
+READS = frozenset({"read", "read_prefix", "read_stream", "size", "digest"})
 LISTINGS = frozenset({"list", "scan"})
-WRITES = frozenset({"put", "put_stream", "replace", "copy", "delete", "delete_tree", "sweep_staging"})
+WRITES = frozenset({"put", "put_stream", "replace", "upload", "copy", "delete", "delete_tree", "sweep_staging"})
 NAME = re.compile(r"([^./\0][^/\0]{0,199}(/|\Z)){1,10}")
 """A key below a job's prefix."""
 RESERVED = re.compile(r"(fingerprints|replays|replay\.msgpack|lineage|result\.json)(/|\Z)")
 CHECKED = re.compile(r"jobs/[^/]+/(lineage/([0-9]{8})|result)\.json")
 """Of the reserved keys, a job can only add these, with valid content."""
 STREAMED = re.compile(r"jobs/[^/]+/(saves|frozen|base|resume|calls|conformance/evidence|workspace/blobs)/")
-MAX_PARSED_BYTES = 128 << 20
-"""The limit for all other objects, which the service reads into memory."""
+"""Only these objects may exceed MAX_PARSED_BYTES."""
+LARGE_UPLOAD_BYTES = 128 << 30
+"""Larger uploads need larger buffers, so they run one at a time."""
 MAX_CONNECTIONS = 64
 
 
@@ -125,12 +127,17 @@ class Gateway:
         match method:
             case "read":
                 return self._read(key)
+            case "read_prefix":
+                return storage.read_prefix(key, min(request.size, CHUNK_BYTES)), ()
             case "read_stream":
                 return None, storage.read_stream(key, request.offset, request.size)
             case "put":
                 return self._put(key, self._limit(key, chunks)), ()
             case "put_stream" | "replace":
                 return getattr(storage, method)(key, self._limit(key, chunks)), ()
+            case "upload":
+                with self._buffering if request.size > LARGE_UPLOAD_BYTES else nullcontext():
+                    return storage.upload(key, self._limit(key, chunks), request.size, overwrite=request.overwrite), ()
             case "copy":
                 self._authorize("read", request.source)
                 self._check_size(key, storage.size(request.source) or 0)

@@ -6,10 +6,12 @@ from enum import Enum, auto
 
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import Backlog, should_postpone
+from workers.common.storage.gateway import is_gateway
 from workers.common.storage.lineage import is_kept_step
 from workers.common.wire.headers import PendingSave
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, ReducedStep
+from workers.rank.manifest_size import check_manifest_size
 from workers.rank.regroup import Continue, decide_next_action
 from workers.rank.save_queue import can_complete
 
@@ -39,6 +41,7 @@ class Checkpointer(Hook):
         """Whether a member has requested a checkpoint in the headers of the latest step."""
         self._blocks_update = False
         """Whether live memory has the only copy of a pinned checkpoint."""
+        self._must_check_limit = is_gateway(self._rank_state.work.storage)
         if self._rank_state.has_storage_error:  # the previous generation may have ended during a wait
             self._rank_state.channel.report_storage_error("", QUEUE_FULL)
 
@@ -155,6 +158,10 @@ class Checkpointer(Hook):
         """Save the step if it is pinned or due. The last step is saved when the job ends, with its evaluation."""
         rank_state = self._rank_state
         step = rank_state.state.step
+        if self._must_check_limit:  # the first call precedes the generation's steps
+            self._must_check_limit = False
+            origins = rank_state.checkpointing.origins
+            check_manifest_size(rank_state.state, origins, self._generation.tensors, self._generation.group.rank)
         if rank_state.is_done:
             return
         cadence = rank_state.work.checkpoint

@@ -26,6 +26,10 @@ class GenerationTensors:
     """This rank's state tensors that an earlier position in the layout also has."""
     first_replica_keys: frozenset[str]
     """This rank's state tensors, or none outside the first replica."""
+    trained: Sequence[bytes]
+    """The packed names of each member's state tensors, except for its frozen weights."""
+    untrained: Sequence[bytes]
+    """The packed names of each member's frozen weights."""
 
     def select_first_copies(self, names: Iterable[str]) -> frozenset[str]:
         """Return those of some state tensors of which this rank is the first holder."""
@@ -56,13 +60,14 @@ class TensorNames:
         keys = self._keys if rank < plan.layout.ranks else frozenset[str]()
         if plan.layout.ranks == 1:  # each rank has all gradients, and needs no peer's statistics
             [slots] = gather_distinct(gather, rank, self._packed[0])
-            return GenerationTensors(plan, self._local_table, slots, frozenset(), keys)
+            copies = ([names] * len(slots) for names in self._packed[2:])
+            return GenerationTensors(plan, self._local_table, slots, frozenset(), keys, *copies)
         slots, gradients, trained, untrained = gather_distinct(gather, rank, *self._packed)
         partitions, indices = number_distinct(gradients)
         table = GradientTable(self._find_order(partitions), indices, rank, self._gradients)
         position = rank % plan.layout.ranks
         earlier = frozenset((*trained[:position], *untrained[:position]))
-        return GenerationTensors(plan, table, slots, self._find_duplicates(earlier), keys)
+        return GenerationTensors(plan, table, slots, self._find_duplicates(earlier), keys, trained, untrained)
 
 
 def _order_gradients(partitions: tuple[bytes, ...]) -> GradientOrder:

@@ -1,7 +1,7 @@
 """The bytes that the controller and the API read in order to verify, delete and branch checkpoints."""
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -14,7 +14,7 @@ from service.controller.storage_tasks import InlineExecutor
 from service.store import tables as t
 from tests.s3_server import FaultProxy, run_moto
 from tests.unit.api.bench import SPEC
-from tests.unit.api.ended_jobs import execute, submit
+from tests.unit.api.ended_jobs import clean_up_after, end, execute, submit
 from tests.unit.api.test_object_storage import use_bucket
 from tests.unit.workers.test_streaming import flip_last_bit
 from workers.common.errors import RestoreError, StorageError, StorageUnavailable
@@ -100,6 +100,37 @@ def test_retention_reads_no_tensor(bench, counter):
     assert 0 < counter.bytes_read < MAX_METADATA_BYTES
 
 
+def prune(bench, job):
+    """Apply a rule with `checkpoint_days`, and return the steps of the remaining checkpoints."""
+    end(bench, job)
+    bench.user.put("/v1/teams/default/retention", json={"checkpoint_days": 1}).raise_for_status()
+    clean_up_after(bench, days=2)
+    return [entry.step for entry in lineage.read_summaries(bench.storage, job) if isinstance(entry, lineage.Checkpoint)]
+
+
+def test_a_retention_rule_reads_no_tensor(bench, folder):
+    job = submit(bench)
+    for step in (1, 2):
+        save(bench, job, step)
+    folder.bytes_read = 0
+    assert prune(bench, job) == [2]
+    assert 0 < folder.bytes_read < MAX_METADATA_BYTES
+
+
+@pytest.mark.parametrize(("later", "steps"), [((), [2, 3]), ((4,), [4])])
+def test_a_retention_rule_keeps_the_checkpoint_to_which_the_last_start_fell_back(bench, later, steps):
+    job = submit(bench)
+    for step in (1, 2, 3):
+        save(bench, job, step)
+    row = {"state": "ENDED", "hosts": [], "why": "", "planned_at": bench.now, "secret": "", "addresses": []}
+    row |= {"seconds": {}, "ended_at": bench.now}
+    seal = lineage.seal(bench.storage, job, 1, 3)
+    execute(bench, sa.insert(t.generations).values(job=job, number=1, seal=seal.number, from_step=2, **row))
+    for step in later:
+        save(bench, job, step)
+    assert prune(bench, job) == steps
+
+
 @pytest.mark.parametrize("piece", range(3))
 def test_retention_keeps_the_old_checkpoint_if_a_file_of_the_new_one_is_lost(bench, piece):
     job = submit(bench, checkpoint={"keep": 1})
@@ -108,8 +139,9 @@ def test_retention_keeps_the_old_checkpoint_if_a_file_of_the_new_one_is_lost(ben
     assert apply_retention(bench, job) == [1, 2]
 
 
+@pytest.mark.parametrize("delete", [apply_retention, prune])
 @pytest.mark.parametrize(("is_damaged", "steps"), [(False, [2]), (True, [1, 2])])
-def test_retention_reads_the_files_of_an_earlier_release(bench, folder, is_damaged, steps):
+def test_retention_reads_the_files_of_an_earlier_release(bench, folder, is_damaged, steps, delete):
     job = submit(bench, checkpoint={"keep": 1})
     save(bench, job, 1)
     newest = save(bench, job, 2)
@@ -119,7 +151,7 @@ def test_retention_reads_the_files_of_an_earlier_release(bench, folder, is_damag
     if is_damaged:
         flip_last_bit(folder, newest.manifest["pieces"][-1]["key"])
     folder.bytes_read = 0
-    assert apply_retention(bench, job) == steps
+    assert delete(bench, job) == steps
     assert folder.bytes_read > STATE_BYTES
 
 
@@ -146,9 +178,34 @@ def test_a_file_that_the_storage_damages_is_written_again_before_its_checkpoint_
     np.testing.assert_equal(load_newest(folder, job, 2).tensors, STATE)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [None, "/saves/", "/frozen/", "etag"])
+def test_a_rank_reads_back_only_a_file_whose_etag_is_not_its_md5(bench, bucket, monkeypatch, fault):
+    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
+    forward = bucket.forward
+    damaged = []
+
+    def forward_with_fault(request):
+        is_file = request.method == "PUT" and request.path.endswith(".safetensors") and len(request.body) > 1000
+        if is_file and fault and fault in request.path and not damaged:
+            damaged.append(request.path)
+            request = replace(request, body=request.body[:-1] + b"!")
+        response = forward(request)
+        if is_file and fault == "etag":
+            return replace(response, headers=[("ETag", '"encrypted"')])
+        return response
+
+    job = submit(bench)
+    bucket.forward = forward_with_fault
+    bucket.bytes_read = 0
+    save(bench, job, 1)
+    tensors_read = bucket.bytes_read // STATE["a"].nbytes
+    assert tensors_read == {None: 0, "etag": len(STATE)}.get(fault, 1)
+    np.testing.assert_equal(load_newest(bench.storage, job, 2).tensors, STATE)
+
+
 @pytest.mark.parametrize("step", [1, None])
 def test_a_job_starts_from_a_checkpoint_whose_tensors_the_api_does_not_read(bench, counter, monkeypatch, step):
-    monkeypatch.setattr("service.admission.checkpoints.MAX_VERIFIED_BYTES", STATE_BYTES // 2)
     monkeypatch.setattr("workers.common.storage.s3.MAX_SERVER_COPY_BYTES", 1000 if step else STATE_BYTES)
     source = submit(bench)
     save(bench, source, 1)
@@ -184,7 +241,6 @@ def test_isolated_jobs_save_and_resume_through_their_gateways(bench, folder, tmp
 @pytest.fixture
 def deferring(monkeypatch):
     monkeypatch.setattr(lineage, "MAX_IMMEDIATE_BYTES", STATE_BYTES // 2)
-    monkeypatch.setattr("service.admission.checkpoints.MAX_VERIFIED_BYTES", 0)
 
 
 def submit_branch(bench):

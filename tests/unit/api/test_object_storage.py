@@ -248,13 +248,13 @@ def test_a_migration_resumes_and_switches_only_after_verification(bench, server,
     with pytest.raises(Unsupported, match="not empty"):
         migrate()
     target.delete("foreign")
-    put_stream = S3Storage.put_stream
+    upload = S3Storage.upload
     copied = []
 
-    def corrupt_shards(self, key, chunks):
-        return put_stream(self, key, [b"rot"] if key.endswith("piece") else chunks)
+    def corrupt_shards(self, key, chunks, size, overwrite):
+        return upload(self, key, [b"rot"] if key.endswith("piece") else chunks, size, overwrite=overwrite)
 
-    monkeypatch.setattr(S3Storage, "put_stream", corrupt_shards)
+    monkeypatch.setattr(S3Storage, "upload", corrupt_shards)
     with pytest.raises(Unsupported, match="SHA-256"):
         migrate()
     assert find_root(tmp_path) == str(settings.storage)
@@ -262,7 +262,7 @@ def test_a_migration_resumes_and_switches_only_after_verification(bench, server,
     delete(bench, other)
     before = read_folder(settings.storage)
     monkeypatch.setattr(
-        S3Storage, "put_stream", lambda self, key, chunks: copied.append(key) or put_stream(self, key, chunks)
+        S3Storage, "upload", lambda self, key, *args, **mode: copied.append(key) or upload(self, key, *args, **mode)
     )
     remove = S3Storage.delete
     deleted = []

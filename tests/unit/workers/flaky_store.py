@@ -15,6 +15,7 @@ class FlakyStore(FolderStorage):
     def __init__(self, root):
         super().__init__(root)
         self.is_down = False
+        self.confirms_uploads = True
         self.requests = []
         self.bytes_read = 0
         self.delays = []
@@ -37,6 +38,15 @@ class FlakyStore(FolderStorage):
     def replace(self, key, chunks):
         self._request(key)
         super().replace(key, chunks)
+
+    def upload(self, key, chunks, size, *, overwrite):
+        is_new = overwrite or not self.place(key).exists()
+        super().upload(key, chunks, size, overwrite=overwrite)
+        return is_new and self.confirms_uploads
+
+    def read_prefix(self, key, size):
+        data = self.read(key)
+        return data and data[:size]
 
     def read_into(self, key, offset, buffer):
         self._request(key)

@@ -93,15 +93,22 @@ def test_lost_responses_publish_one_intact_checkpoint(store):
     assert_equal(load(store).tensors, make_state())
 
 
-def test_a_save_reads_only_its_shard_back_and_its_requests_do_not_grow_with_frozen_weights(store):
+@pytest.mark.parametrize(("is_confirmed", "most"), [(True, 7), (False, 9)])
+def test_a_save_reads_only_unconfirmed_files_back_and_its_requests_do_not_grow_with_frozen_weights(
+    store, monkeypatch, is_confirmed, most
+):
+    monkeypatch.setattr("workers.common.storage.folder.CHUNK_BYTES", 1 << 20)
+    store.confirms_uploads = is_confirmed
+    read_per_tensor = 0 if is_confirmed else make_state()["a"].nbytes
     saver = begin(store.client, make_state("abcdef"), frozen=frozenset("abcde"))
     saver.wait()
-    assert store.bytes_read == 6 * make_state()["a"].nbytes
+    assert store.bytes_read == 6 * read_per_tensor
     store.requests.clear()
     store.bytes_read = 0
     begin(store.client, make_state("abcdef"), 2, saver=saver, frozen=frozenset("abcde")).wait()
-    assert store.bytes_read == make_state()["a"].nbytes
-    assert len(set(store.requests)) <= 5, store.requests
+    assert store.bytes_read == read_per_tensor
+    assert len(store.requests) <= most, store.requests
+    assert all(piece["verified"] for piece in read_lineage(store, "j")[-1].manifest["pieces"])
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])

@@ -167,6 +167,28 @@ def test_a_large_stream_round_trips(storage):
         assert buffer == b"".join(map(bytes, storage.read_stream("large", offset, size))) == LARGE[offset:][:size]
 
 
+def test_only_an_object_store_confirms_an_upload_and_only_if_it_is_stored(storage):
+    def upload(content, overwrite):
+        return storage.upload("key", reuse_buffer(content), len(content), overwrite=overwrite), storage.read("key")
+
+    assert upload(b"first", False) == (storage.is_remote, b"first")
+    assert upload(b"second", False) == (False, b"first")
+    assert upload(b"third", True) == (storage.is_remote, b"third")
+
+
+def test_an_upload_takes_larger_parts_than_a_stream_of_unknown_size(proxy, monkeypatch):
+    monkeypatch.setattr(s3, "PART_BYTES", 1 << 20)
+    monkeypatch.setattr(s3, "MAX_PARTS", 2)
+    content = LARGE * 2 + b"!"
+    storage = connect(proxy)
+    with pytest.raises(StorageRefused, match=pattern("s3_too_large")):
+        storage.put_stream("key", [LARGE])
+    proxy.requests.clear()
+    assert storage.upload("key", reuse_buffer(content), len(content), overwrite=False)
+    assert (sum(method == "PUT" for method, _ in proxy.requests), proxy.bytes_read) == (2, 0)
+    assert storage.size("key") == len(content)
+
+
 @pytest.mark.parametrize("size", [10, len(LARGE)])
 def test_a_stream_that_raises_or_loses_a_race_stores_nothing(storage, size):
     def fail():
@@ -181,6 +203,13 @@ def test_a_stream_that_raises_or_loses_a_race_stores_nothing(storage, size):
         storage.put_stream("failed", fail())
     assert not storage.put_stream("lost", lose())
     assert [(item.key, item.size) for item in storage.scan("")] == [("lost", 6)]
+
+
+def test_a_prefix_may_be_longer_than_its_object(storage):
+    storage.put("key", b"12345")
+    storage.put("empty", b"")
+    asked = ("key", 2), ("key", 9), ("empty", 9), ("absent", 9)
+    assert [storage.read_prefix(*each) for each in asked] == [b"12", b"12345", b"", None]
 
 
 def test_a_missing_range_is_an_error_but_no_outage(storage):

@@ -17,7 +17,7 @@ from workers.common.storage.config import (
     load_config,
 )
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.gateway import LOCAL, REMOTE, GatewayStorage
+from workers.common.storage.gateway import REMOTE, GatewayStorage, is_gateway
 from workers.common.storage.interface import Storage
 
 DEFAULT_TIMEOUTS = Timeouts()
@@ -29,7 +29,7 @@ def open_storage(root: str, config: S3Config | Path | None = None, timeouts: Tim
     An s3:// URL needs its configuration, or the file that holds it: by default the one that CONFIG_VARIABLE names.
     The storage then also uses the keys that are later saved in that file.
     """
-    if root.startswith((LOCAL, REMOTE)):
+    if is_gateway(root):
         return GatewayStorage(root)
     if not is_s3(root):
         return FolderStorage(Path(root))

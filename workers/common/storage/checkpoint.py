@@ -1,6 +1,6 @@
 """Asynchronous sharded checkpoint saving.
 
-Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, reads it back, and writes
+Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, verifies it, and writes
 a completion marker. Publishing the manifest commits the checkpoint. See docs/decisions/checkpoints.md.
 """
 
@@ -121,7 +121,7 @@ def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen
     exists = storage.size(key) is not None
     has_marker = exists and storage.size(save.get_key(save.writer, "done.json")) is not None
     shard = write_file(storage, key, snapshot, names, check, overwrite=exists and not has_marker)
-    if not has_marker:  # otherwise the stored shard and its marker stay
+    if not (shard["verified"] or has_marker):  # a stored shard with a marker stays, and so does the marker
         _read_back(storage, shard)
     if not storage.is_remote:  # only earlier releases verify the SHA-256, and they cannot open an object store
         shard["sha256"] = read_sha256(storage, key)

@@ -99,6 +99,12 @@ class FolderStorage:
         """See Storage.replace."""
         self._write(key, lambda file: file.writelines(chunks), os.replace)
 
+    def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:  # noqa: ARG002
+        """See Storage.upload. A file system confirms nothing."""
+        write = self.replace if overwrite else self.put_stream
+        write(key, chunks)
+        return False
+
     def _write(self, key: str, fill: Callable[[BinaryIO], None], publish: Callable[[Path, Path], None]) -> bool:
         target = self._path(key)
         staging = target.with_name(f".{target.name}.{secrets.token_hex(6)}.staging")
@@ -154,6 +160,14 @@ class FolderStorage:
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
         return self._look_up(key, Path.read_bytes)
+
+    def read_prefix(self, key: str, size: int) -> bytes | None:
+        """See Storage.read_prefix."""
+        if (self.size(key) or 0) <= size:
+            return self.read(key)
+        prefix = bytearray(size)
+        self.read_into(key, 0, memoryview(prefix))
+        return bytes(prefix)
 
     def size(self, key: str) -> int | None:
         """See Storage.size."""

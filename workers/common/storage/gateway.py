@@ -22,6 +22,8 @@ from workers.common.wire.frames import LENGTH
 # The prefixes of a gateway's socket path, which tell whether its ranks behave as with an object store.
 LOCAL = "gateway:"
 REMOTE = "gateway-remote:"
+MAX_PARSED_BYTES = 128 << 20
+"""The limit for the objects that the service reads into memory, such as manifests."""
 Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
@@ -33,6 +35,7 @@ class GatewayRequest(msgspec.Struct, frozen=True):
     source: str = ""
     offset: Size = 0
     size: Size = 0
+    overwrite: bool = False
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -41,6 +44,11 @@ class Reply(msgspec.Struct, frozen=True):
     value: Any
     error: str = ""
     parts: Json | None = None
+
+
+def is_gateway(root: str) -> bool:
+    """Return whether a storage root is a gateway's socket."""
+    return root.startswith((LOCAL, REMOTE))
 
 
 @contextmanager
@@ -104,9 +112,9 @@ class GatewayStorage:
             raise error_class(Reason(reply.value, reply.parts))
         return reply.value
 
-    def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), source: str = "") -> Any:
+    def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), **fields: Any) -> Any:
         """Return a call's result. That of `read` arrives in chunks."""
-        stream = self._stream(GatewayRequest(method, key, source), chunks)
+        stream = self._stream(GatewayRequest(method, key, **fields), chunks)
         received: list[bytes] = []
         try:
             while True:
@@ -126,6 +134,10 @@ class GatewayStorage:
         """See Storage.replace."""
         self._call("replace", key, chunks)
 
+    def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:
+        """See Storage.upload."""
+        return bool(self._call("upload", key, chunks, size=int(size), overwrite=overwrite))
+
     def copy(self, source: str, target: str) -> None:
         """See Storage.copy."""
         self._call("copy", target, source=source)
@@ -133,6 +145,11 @@ class GatewayStorage:
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
         data = self._call("read", key)
+        return None if data is None else bytes(data)
+
+    def read_prefix(self, key: str, size: int) -> bytes | None:
+        """See Storage.read_prefix. `size` is at most CHUNK_BYTES."""
+        data = self._call("read_prefix", key, size=size)
         return None if data is None else bytes(data)
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:

@@ -49,12 +49,23 @@ class Storage(Protocol):
         """
         ...
 
+    def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:
+        """Like `put_stream`, or with `overwrite` like `replace`, for `size` bytes, which may exceed their limit.
+
+        Return whether the store has confirmed with a checksum that the object consists of these chunks.
+        """
+        ...
+
     def copy(self, source: str, target: str) -> None:
         """Copy an object unless `target` exists, as `put_stream` would. The copies can be deleted independently."""
         ...
 
     def read(self, key: str) -> bytes | None:
         """Return the object, or None."""
+        ...
+
+    def read_prefix(self, key: str, size: int) -> bytes | None:
+        """Return at most the first `size` bytes of the object, or None."""
         ...
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:

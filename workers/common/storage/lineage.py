@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from workers.common.errors import CorruptFile, StorageError
+from workers.common.errors import CorruptFile, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.corpora import relocate_catalogs
 from workers.common.storage.deferred import (
@@ -199,22 +199,34 @@ def _parse_entry(job: str, number: int, data: bytes) -> Entry:
 
 def _read_summary(storage: Storage, job: str, number: int) -> Entry | None:
     """Like `_read_entry`, but without `pieces`. Of a large manifest, only the beginning is read."""
-    entry = None
-    if (size := storage.size(key(job, number)) or 0) > SUMMARY_READ_BYTES:
-        with suppress(StorageError):  # the whole read below tells an outage from a deletion
-            entry = _parse_entry(job, number, _read_until_pieces(storage, key(job, number), size))
-    if not _is_own_checkpoint(entry, job):
-        entry = _read_entry(storage, job, number)
+    entry = _read_beginning(storage, job, number) or _read_entry(storage, job, number)
     if not isinstance(entry, Checkpoint):
         return entry
     return replace(entry, manifest={name: value for name, value in entry.manifest.items() if name != "pieces"})
 
 
-def _read_until_pieces(storage: Storage, name: str, size: int) -> bytes:
+def _read_beginning(storage: Storage, job: str, number: int) -> Entry | None:
+    """Return a small entry after one request, or a large one's summary. None if only a whole read can tell."""
+    name = key(job, number)
+    try:
+        if (prefix := storage.read_prefix(name, SUMMARY_READ_BYTES)) is None:
+            return None
+        if len(prefix) < SUMMARY_READ_BYTES:
+            return _parse_entry(job, number, prefix)
+        entry = _parse_entry(job, number, _read_until_pieces(storage, name, prefix))
+    except StorageUnavailable:
+        raise
+    except StorageError:  # it may have been deleted meanwhile
+        return None
+    return entry if _is_own_checkpoint(entry, job) else None
+
+
+def _read_until_pieces(storage: Storage, name: str, prefix: bytes) -> bytes:
     """Return the JSON text of a summary. A manifest of 0.4.0 or earlier has no separator, and is returned whole."""
-    data = bytearray()
+    data = bytearray(prefix)
+    size = 0 if PIECES_SEPARATOR in data else storage.size(name) or 0
     while (end := data.find(PIECES_SEPARATOR)) < 0 and len(data) < size:
-        window = bytearray(min(max(len(data), SUMMARY_READ_BYTES), size - len(data)))
+        window = bytearray(min(len(data), size - len(data)))
         storage.read_into(name, len(data), memoryview(window))
         data += window
     return bytes(data) if end < 0 else bytes(data[:end]) + b"}"

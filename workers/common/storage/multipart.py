@@ -3,6 +3,7 @@
 obstore can do neither, so this module uses botocore. Ranks never call it and need not have botocore.
 """
 
+import math
 import os
 import tempfile
 import threading
@@ -17,6 +18,7 @@ from workers.common.storage.s3_errors import RequestFailure, classify_failure
 from workers.common.storage.threads import map_ahead
 
 MAX_ATTEMPTS = 3
+MAX_PARTS = 10_000
 COPY_PART_BYTES = 256 << 20
 CONCURRENT_COPY_PARTS = 4
 _SESSIONS: dict[str, Any] = {}
@@ -29,18 +31,19 @@ def copy_in_parts(config: S3Config, timeouts: Timeouts, source: str, target: str
     prefix = f"{config.prefix}/" if config.prefix else ""
     origin = {"Bucket": config.bucket, "Key": prefix + source}
     upload = {"Bucket": config.bucket, "Key": prefix + target}
+    part_bytes = max(COPY_PART_BYTES, math.ceil(size / MAX_PARTS))
     # The response to a part begins only when it has been copied.
     with connect(config, replace(timeouts, response=timeouts.transfer)) as client:
         upload["UploadId"] = client.create_multipart_upload(**upload)["UploadId"]
 
         def copy_part(begin: int) -> dict[str, Any]:
-            number = begin // COPY_PART_BYTES + 1
-            span = f"bytes={begin}-{min(begin + COPY_PART_BYTES, size) - 1}"
+            number = begin // part_bytes + 1
+            span = f"bytes={begin}-{min(begin + part_bytes, size) - 1}"
             response = client.upload_part_copy(**upload, PartNumber=number, CopySource=origin, CopySourceRange=span)
             return {"PartNumber": number, "ETag": response["CopyPartResult"]["ETag"]}
 
         try:
-            parts = [*map_ahead(copy_part, range(0, size, COPY_PART_BYTES), CONCURRENT_COPY_PARTS)]
+            parts = [*map_ahead(copy_part, range(0, size, part_bytes), CONCURRENT_COPY_PARTS)]
             client.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
         except Exception:
             with suppress(client.exceptions.NoSuchUpload):

@@ -211,6 +211,11 @@ class RetryingStorage:
         with DELAYS.watch() as request:
             self._storage.replace(key, _track_progress(request, chunks))
 
+    def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:
+        """See Storage.upload. Only the caller can retry."""
+        with DELAYS.watch() as request:
+            return self._storage.upload(key, _track_progress(request, chunks), size, overwrite=overwrite)
+
     def copy(self, source: str, target: str) -> None:
         """See Storage.copy."""
         self._retry(lambda: self._storage.copy(source, target))
@@ -218,6 +223,10 @@ class RetryingStorage:
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
         return self._retry(lambda: self._storage.read(key))
+
+    def read_prefix(self, key: str, size: int) -> bytes | None:
+        """See Storage.read_prefix."""
+        return self._retry(lambda: self._storage.read_prefix(key, size))
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
         """See Storage.read_into."""

@@ -1,6 +1,7 @@
 """Write-once object storage in an S3 bucket, through obstore. See docs/decisions/object-storage.md."""
 
 import hashlib
+import math
 import re
 import secrets
 import time
@@ -18,8 +19,9 @@ from obstore.store import S3Store
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts, WatchedConfig
+from workers.common.storage.etags import PartDigests
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
-from workers.common.storage.multipart import abort_uploads, copy_in_parts
+from workers.common.storage.multipart import MAX_PARTS, abort_uploads, copy_in_parts
 from workers.common.storage.s3_client import build_client, translate_errors
 from workers.common.storage.threads import feed_consumer, map_ahead
 
@@ -27,8 +29,9 @@ if TYPE_CHECKING:
     from obstore import GetResult
 
 PART_BYTES = 16 << 20
+MAX_PART_BYTES = 512 << 20
+"""An upload of a known size takes larger parts if it needs them, up to S3's object size of 5 TB."""
 CONCURRENT_PARTS = 4
-MAX_PARTS = 10_000
 RANGE_BYTES = 8 << 20
 CONCURRENT_RANGES = 8
 SMALL_PUT_BYTES = 256 << 10
@@ -74,6 +77,10 @@ class S3Storage:
 
     def put(self, key: str, data: bytes) -> bool:
         """See Storage.put. This is one conditional request, so of concurrent writers exactly one succeeds."""
+        return self._put_object(key, data) is not None
+
+    def _put_object(self, key: str, data: bytes) -> str | None:
+        """Return the new object's ETag, "" if that is unknown, or None if the key exists."""
         write_id = secrets.token_hex(16)
         deadline = time.monotonic() + self._timeouts.retry
         while True:
@@ -84,13 +91,13 @@ class S3Storage:
                     raise
                 time.sleep(CONFLICT_DELAY_SECONDS)
 
-    def _put_if_absent(self, key: str, data: bytes, write_id: str) -> bool:
+    def _put_if_absent(self, key: str, data: bytes, write_id: str) -> str | None:
         # obstore sends If-None-Match in the mode "create". Any other header must be a default of the client.
         condition = self.config.put_condition
         header = "" if condition == IF_NONE_MATCH else condition
         client = self._select_client(is_upload=len(data) > SMALL_PUT_BYTES, header=header)
         with translate_errors(self.config, key), suppress(AlreadyExistsError):
-            obstore.put(
+            result = obstore.put(
                 client,
                 key,
                 data,
@@ -98,11 +105,11 @@ class S3Storage:
                 attributes={WRITE_ID: write_id},
                 use_multipart=False,
             )
-            return True
+            return result["e_tag"] or ""
         if (found := self._read_write_id(key)) is None:
             # obstore reports 409 like 412, but it means that a concurrent write, which may fail, was in progress.
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why="409 Conflict"))
-        return found == write_id
+        return "" if found == write_id else None
 
     def _read_write_id(self, key: str) -> str | None:
         found = self._read_headers(key)
@@ -126,23 +133,33 @@ class S3Storage:
         Above PART_BYTES this is a multipart upload, which obstore cannot complete conditionally. The key is checked
         just before the completion instead, so concurrent writers of one large key must write the same content.
         """
-        _check_key(key)
-        copies = _copy_chunks(chunks)
+        return self._put_chunks(_check_key(key), _copy_chunks(chunks), PART_BYTES) is not None
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace."""
+        self._write_multipart(_check_key(key), _copy_chunks(chunks), PART_BYTES)
+
+    def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:
+        """See Storage.upload. The checksum is the ETag."""
+        part_bytes = min(max(PART_BYTES, math.ceil(size / MAX_PARTS)), MAX_PART_BYTES)
+        digests = PartDigests(part_bytes)
+        write = self._write_multipart if overwrite else self._put_chunks
+        etag = write(_check_key(key), digests.observe(_copy_chunks(chunks)), part_bytes)
+        return digests.matches(etag or "")
+
+    def _put_chunks(self, key: str, chunks: Iterator[bytes], part_bytes: int) -> str | None:
+        """Like `_put_object`, with a multipart upload above PART_BYTES."""
         head: list[bytes] = []
         size = 0
-        for chunk in copies:
+        for chunk in chunks:
             head.append(chunk)
             size += len(chunk)
             if size > PART_BYTES:
                 buffered = (head.pop(0) for _ in range(len(head)))  # frees each chunk once it is sent
-                return self._put_multipart(key, chain(buffered, copies))
-        return self.put(key, b"".join(head))
+                return self._put_multipart(key, chain(buffered, chunks), part_bytes)
+        return self._put_object(key, b"".join(head))
 
-    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
-        """See Storage.replace."""
-        self._write_multipart(_check_key(key), _copy_chunks(chunks))
-
-    def _put_multipart(self, key: str, chunks: Iterator[bytes]) -> bool:
+    def _put_multipart(self, key: str, chunks: Iterator[bytes], part_bytes: int) -> str | None:
         def produce() -> Iterator[bytes]:
             yield from chunks
             if self.size(key) is not None:
@@ -151,51 +168,52 @@ class S3Storage:
         if self.size(key) is not None:
             for _ in chunks:  # callers compute checksums as the chunks are consumed
                 pass
-            return False
+            return None
         try:
-            self._write_multipart(key, produce())
+            return self._write_multipart(key, produce(), part_bytes)
         except _KeyExists:
-            return False
-        return True
+            return None
 
-    def _write_multipart(self, key: str, chunks: Iterator[bytes]) -> None:
+    def _write_multipart(self, key: str, chunks: Iterator[bytes], part_bytes: int) -> str:
+        """Return the object's ETag, or "" if that is unknown."""
         write_id = secrets.token_hex(16)
         is_sent = False
 
         def produce() -> Iterator[bytes]:
             nonlocal is_sent
-            yield from self._limit_size(key, chunks)
+            yield from self._limit_size(key, chunks, part_bytes * MAX_PARTS)
             is_sent = True
 
         try:
-            feed_consumer(partial(self._upload, key, write_id), produce())
+            return feed_consumer(partial(self._send_parts, key, write_id, part_bytes), produce())
         except StorageError:
             if not is_sent or self._read_write_id(key) != write_id:  # otherwise only the last response was lost
                 raise
+        return ""
 
-    def _limit_size(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def _limit_size(self, key: str, chunks: Iterator[bytes], limit: int) -> Iterator[bytes]:
         size = 0
-        limit = PART_BYTES * MAX_PARTS
         for chunk in chunks:
             size += len(chunk)
             if size > limit:
                 raise StorageRefused(Reason.of("s3_too_large", url=f"{self.config.url}/{key}", limit=limit >> 30))
             yield chunk
 
-    def _upload(self, key: str, write_id: str, chunks: Iterator[bytes]) -> None:
+    def _send_parts(self, key: str, write_id: str, part_bytes: int, chunks: Iterator[bytes]) -> str:
         try:
             with translate_errors(self.config, key):
-                obstore.put(
+                result = obstore.put(
                     self._select_client(is_upload=True),
                     key,
                     chunks,
                     attributes={WRITE_ID: write_id},
-                    chunk_size=PART_BYTES,
+                    chunk_size=part_bytes,
                     max_concurrency=CONCURRENT_PARTS,
                 )
         except FileNotFoundError:  # a cleanup has aborted the upload
             why = "404 Not Found (NoSuchUpload)"
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
+        return result["e_tag"] or ""
 
     def copy(self, source: str, target: str) -> None:
         """See Storage.copy. The store copies the bytes."""
@@ -206,7 +224,7 @@ class S3Storage:
             try:
                 copy_in_parts(self.config, self._timeouts, source, target, size)
             except StorageRefused:  # the store may lack UploadPartCopy; any other cause is raised again
-                self.put_stream(target, self.read_stream(source, 0, size))
+                self.upload(target, self.read_stream(source, 0, size), size, overwrite=False)
             return
         if size is not None:
             with suppress(FileNotFoundError), translate_errors(self.config, target):
@@ -219,6 +237,11 @@ class S3Storage:
         with suppress(FileNotFoundError), translate_errors(self.config, key):
             return obstore.get(self._client, _check_key(key)).bytes().to_bytes()
         return None
+
+    def read_prefix(self, key: str, size: int) -> bytes | None:
+        """See Storage.read_prefix. This is one request."""
+        data = self._fetch_range(key, 0, size)
+        return None if data is None else bytes(data)
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
         """See Storage.read_into. A large buffer is filled by concurrent range requests."""
@@ -242,16 +265,21 @@ class S3Storage:
         return map_ahead(fetch, range(0, size, RANGE_BYTES), CONCURRENT_RANGES)
 
     def _read_range(self, key: str, offset: int, size: int) -> memoryview:
+        data = self._fetch_range(key, offset, size)
+        if data is None or len(data) != size:
+            raise self._report_missing(key, offset + size)
+        return data
+
+    def _fetch_range(self, key: str, offset: int, size: int) -> memoryview | None:
+        """Return the part of a range that exists, or None if the object is missing."""
         with suppress(FileNotFoundError), translate_errors(self.config, key):
             try:
-                data = obstore.get_range(self._client, _check_key(key), start=offset, length=size)
+                return memoryview(obstore.get_range(self._client, _check_key(key), start=offset, length=size))
             except GenericError as error:
                 if "status code: 416" not in str(error):
                     raise
-            else:
-                if len(data) == size:
-                    return memoryview(data)
-        raise self._report_missing(key, offset + size)
+                return memoryview(b"")
+        return None
 
     def _report_missing(self, key: str, size: int) -> StorageError:
         return StorageError(Reason.of("s3_no_range", url=f"{self.config.url}/{key}", size=size))

@@ -3,6 +3,7 @@
 A frozen weight has a file of its own, which all checkpoints of the job refer to, whichever layout wrote them.
 """
 
+import json
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property
@@ -32,7 +33,10 @@ REMOTE_REVERIFY_SECONDS = 6 * 3600.0
 def write_file(
     storage: Storage, key: str, snapshot: StagedTensors, names: Collection[str], check: Check, *, overwrite: bool
 ) -> Json:
-    """Stream tensors into a safetensors file, and return its manifest entry without the SHA-256."""
+    """Stream tensors into a safetensors file, and return its manifest entry without the SHA-256.
+
+    The entry is `verified` if the storage has confirmed the file's content.
+    """
     header, offsets = build_header({name: snapshot.specs[name] for name in names})
     tensors: Json = {}
 
@@ -48,9 +52,20 @@ def write_file(
             tensors[name] = describe_tensor(snapshot.specs[name], offset, checksum.hexdigest())
             snapshot.mark_written(name)
 
-    write = storage.replace if overwrite else storage.put_stream
-    write(key, stream())
-    return {"key": key, "size": len(header) + sum(snapshot.specs[name].nbytes for name in names), "tensors": tensors}
+    size = len(header) + sum(snapshot.specs[name].nbytes for name in names)
+    is_confirmed = storage.upload(key, stream(), size, overwrite=overwrite)
+    return {"key": key, "size": size, "tensors": tensors, "verified": is_confirmed}
+
+
+def measure_entry(job: str, name: str, spec: TensorSpec, origin: Json | None, *, is_frozen: bool) -> int:
+    """Return the approximate bytes that a tensor adds to a manifest."""
+    checksum = xxhash.xxh3_128_hexdigest(b"")
+    origins = {} if origin is None else {name: origin}
+    if is_frozen and spec.nbytes >= MIN_FROZEN_BYTES:
+        fields = {"origins": origins, "verified": True, "sha256": 2 * checksum}
+        return len(json.dumps([_describe_frozen(job, name, spec, checksum) | fields]))
+    entry = {name: describe_tensor(spec, 1 << 29, checksum)}
+    return sum(len(json.dumps(part)) for part in (entry, origins) if part)
 
 
 def read_sha256(storage: Storage, key: str) -> str:
@@ -108,8 +123,10 @@ class FrozenStore:
                 self._excluded.add(name)  # for example a moving average: its old versions would accumulate
                 continue
             if key in self._corrupt or size != piece["size"]:
-                write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
                 self._verified_at.pop(key, None)
+                written = write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
+                if written == piece | {"verified": True}:
+                    self._verified_at[key] = time.monotonic()
                 self._corrupt.discard(key)
             snapshot.mark_written(name)
             pieces.append(piece)

@@ -48,7 +48,7 @@ class _ProducerFailed(Exception):
     """Raised in the consumer, to make it discard what it has received."""
 
 
-def feed_consumer(consume: Callable[[Iterator[bytes]], None], chunks: Iterable[bytes]) -> None:
+def feed_consumer(consume: Callable[[Iterator[bytes]], Result], chunks: Iterable[bytes]) -> Result:
     """Run `consume` in another thread while this one produces `chunks`. An error of `chunks` takes precedence."""
     handoff: queue.Queue[bytes | _ProducerFailed | None] = queue.Queue(1)
 
@@ -75,4 +75,4 @@ def feed_consumer(consume: Callable[[Iterator[bytes]], None], chunks: Iterable[b
         wait([consumer])
         raise
     send(None)
-    consumer.result()
+    return consumer.result()

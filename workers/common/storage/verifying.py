@@ -3,7 +3,6 @@
 `find` selects a job's latest intact checkpoint, or that of a given step.
 """
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Literal
@@ -76,7 +75,7 @@ def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[
 
 
 def is_unverified(piece: Json) -> bool:
-    """Return whether a file's writer has not read it back, as the ranks of 0.4.0 and earlier do not."""
+    """Return whether a file's writer has not verified it, as the ranks of 0.4.0 and earlier do not."""
     return not piece.get("verified")
 
 
@@ -91,24 +90,33 @@ def find_best_step(storage: Storage, job: str) -> int | None:
     return max(filter(None, steps), default=None)
 
 
-def find_intermediate(storage: Storage, job: str) -> list[int]:
-    """Return the numbers of the checkpoints before the latest intact one, except the best. Empty if none is intact."""
-    if (final := find(storage, job, None)) is None:
+def find_intermediate(storage: Storage, job: str, seal: int = 0, restored_step: int = 0) -> list[int]:
+    """Return the numbers of the checkpoints before the latest intact one, except the best. Empty if none is intact.
+
+    The job's last start restored `restored_step` from the entries below number `seal`. If it saved nothing afterwards,
+    that checkpoint stays too, because its ranks may have found the later ones damaged.
+    """
+    if (final := find(storage, job, None, is_unverified)) is None:
         return []
     best = find_best_step(storage, job)
     earlier = [entry for entry in read_summaries(storage, job, final.number) if isinstance(entry, Checkpoint)]
     kept = {entry.number for entry in earlier if entry.step == best}
     if final.best_step != best:  # a late writer published it, so only an earlier manifest names the best step
         kept |= {entry.number for entry in earlier if entry.best_step == best}
+    if final.number < seal:
+        kept |= {entry.number for entry in earlier if entry.step == restored_step}
     return [entry.number for entry in earlier if entry.number not in kept]
 
 
 def find(
-    storage: Storage, job: str, step: int | Literal["best"] | None, max_read_bytes: float = math.inf
+    storage: Storage,
+    job: str,
+    step: int | Literal["best"] | None,
+    must_read: Callable[[Json], bool] = lambda piece: True,
 ) -> Checkpoint | None:
     """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None.
 
-    Of a checkpoint larger than `max_read_bytes`, only the file sizes are checked.
+    Of the files that `must_read` does not select, only the sizes are checked.
     """
     if step == "best":
         step = find_best_step(storage, job)
@@ -117,12 +125,7 @@ def find(
     for entry in reversed(select_valid_checkpoints(read_summaries(storage, job))):
         if isinstance(entry, Checkpoint) and step in (None, entry.step):
             with suppress(CorruptFile):
-                return _read_verified(storage, job, entry, max_read_bytes)
+                checkpoint = read_manifest(storage, job, entry)
+                verify_files(storage, checkpoint, must_read)
+                return checkpoint
     return None
-
-
-def _read_verified(storage: Storage, job: str, summary: Checkpoint, max_read_bytes: float) -> Checkpoint:
-    checkpoint = read_manifest(storage, job, summary)
-    is_small = sum(piece["size"] for piece in checkpoint.manifest["pieces"]) <= max_read_bytes
-    verify_files(storage, checkpoint, lambda piece: is_small)
-    return checkpoint
