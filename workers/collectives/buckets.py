@@ -133,7 +133,7 @@ class BucketedReduce:
         micro_batch_count, mine, result = self._step
         totals = reduce.scatter(micro_batch_count, self._cut(mine, bucket))
         if step is not None:
-            totals = replace(step, mine=totals.mine, theirs=totals.theirs)
+            totals = replace(step, mine=totals.mine, parts=totals.parts)
         reduce.finish(totals, result[self._cuts[bucket]])
 
     def _normalize(self, bucket: int, totals: Totals, result: Floats) -> None:

@@ -3,7 +3,7 @@
 Rounded gradients are sent between nodes in 16 bits. Within a node, peers read them in place.
 """
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Sequence
 from typing import Any
 
 import numpy as np
@@ -30,6 +30,22 @@ def copy_received(arrival: Received, buffers: Sequence[memoryview]) -> None:
             np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
+class NamedBuffers:
+    """Buffers that are allocated on first use, and live for one generation."""
+
+    def __init__(self, allocate: Callable[[int], Floats]) -> None:
+        self._allocate = allocate
+        self._kept: dict[Hashable, Floats] = {}
+
+    def floats(self, name: Hashable, size: int) -> Floats:
+        """Return the buffer with this name, without clearing it."""
+        kept = self._kept.get(name)
+        if kept is None or len(kept) < size:
+            kept = self._allocate(size)
+            self._kept[name] = kept
+        return kept[:size]
+
+
 class GradientCodec:
     """Compresses the rounded gradients at the start of a flat buffer for `far`, the peers on other nodes."""
 
@@ -41,29 +57,27 @@ class GradientCodec:
         """Return the bytes to send for a slice that starts at offset `begin` of the flat buffer."""
         count = self._count_compressed(peer, flat, begin)
         if count == 0:
-            return as_bytes(flat)
+            return flat.view(np.uint8).data
         return as_bytes(np.concatenate((pack_bf16(flat[:count]), flat[count:].view(np.uint16))))
 
     def sent_to(self, peers: Collection[int], flat: Floats, begin: int) -> dict[int, memoryview]:
         """Return the bytes to send to each peer, compressing the slice at most once."""
+        if begin >= self._rounded_end:
+            return dict.fromkeys(peers, flat.view(np.uint8).data)
         example_peers = {peer in self._far: peer for peer in peers}
         payloads = {is_far: self.sent(peer, flat, begin) for is_far, peer in example_peers.items()}
         return {peer: payloads[peer in self._far] for peer in peers}
 
     def place(self, peer: int, flat: Floats, begin: int) -> memoryview:
         """Return the receive buffer for a slice. Compressed data fills the end of the slice's own memory."""
-        return as_bytes(flat.view(np.uint16)[self._count_compressed(peer, flat, begin) :])
-
-    def open(self, peer: int, flat: Floats, begin: int) -> None:
-        """Decompress a received slice in place."""
-        if count := self._count_compressed(peer, flat, begin):
-            unpack_bf16(flat.view(np.uint16)[count : 2 * count], flat[:count])
+        return flat.view(np.uint8)[2 * self._count_compressed(peer, flat, begin) :].data
 
     def taken(self, peer: int, buffer: memoryview, flat: Floats, begin: int) -> Floats:
-        """Return a received slice: decompressed into `flat`, or a view of `buffer` if it was not compressed."""
-        if self._count_compressed(peer, flat, begin) == 0:
+        """Return a received slice: decompressed in `flat`, or a view of `buffer` if it was not compressed."""
+        count = self._count_compressed(peer, flat, begin)
+        if count == 0:
             return np.frombuffer(buffer, np.float32)
-        self.open(peer, flat, begin)
+        unpack_bf16(flat.view(np.uint16)[count : 2 * count], flat[:count])
         return flat
 
     def _count_compressed(self, peer: int, flat: Floats, begin: int) -> int:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from workers.collectives.buffers import as_bytes
 from workers.collectives.grid_reduce import GridReduce
 from workers.collectives.group import Group, Outgoing
-from workers.collectives.mixed_reduce import MixedReduce, agree_on_routes
+from workers.collectives.mixed_reduce import agree_on_routes
 from workers.collectives.tree import Accumulator, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
@@ -61,7 +61,7 @@ class OneBitReduce:
         layout: FlatLayout,
         plan: Plan,
         groups: RankGroups,
-        create: Callable[[FlatLayout], GridReduce | MixedReduce | TreeReduce],
+        create: Callable[[FlatLayout], GridReduce | TreeReduce],
     ) -> None:
         self._group = group
         self._micro_batches = range(*groups.micro_batches)

@@ -4,9 +4,10 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from workers.collectives.buckets import BucketedReduce, split_buckets
-from workers.collectives.grid_reduce import GridReduce, SharedBuffers
+from workers.collectives.buffers import NamedBuffers
+from workers.collectives.grid_reduce import GridReduce
 from workers.collectives.group import Group
-from workers.collectives.mixed_reduce import MixedReduce
+from workers.collectives.mixed_reduce import create_mixed_reduce
 from workers.collectives.one_bit_reduce import OneBitReduce
 from workers.collectives.tree import Accumulator, ReduceTimes, Totals, TreeReduce
 from workers.common.wire.headers import Header
@@ -53,20 +54,19 @@ def create_all_reduce(  # noqa: PLR0913
     `is_one_bit` quantizes the gradients, which does not overlap.
     """
     # Only the pages that are written take memory.
-    shared = zeros(layout.size // 2 + LINE)
-    lent = SharedBuffers(zeros)
+    shared = zeros(layout.size // 2 + LINE if plan.smaller is None else layout.size)
+    lent = NamedBuffers(zeros)
 
     def create(part: FlatLayout) -> GridReduce | TreeReduce:
+        if plan.smaller is not None:
+            return create_mixed_reduce(group, part, plan, shared)
         if plan.is_grid:
             return GridReduce(group, part, groups, shared, lent)
         return TreeReduce(group, part, groups.ranges, shared, groups.dp_group)
 
-    def create_unbucketed(part: FlatLayout) -> GridReduce | MixedReduce | TreeReduce:
-        return create(part) if plan.smaller is None else MixedReduce(group, part, plan, shared, lent)
-
     if is_one_bit:
-        return OneBitReduce(group, layout, plan, groups, create_unbucketed)
+        return OneBitReduce(group, layout, plan, groups, create)
     can_overlap = overlaps and plan.smaller is None and len(groups.dp_group) > 1
     if can_overlap and len(split_buckets(layout.size)) > 1:
         return BucketedReduce(group, layout, groups, create)
-    return create_unbucketed(layout)
+    return create(layout)

@@ -7,14 +7,14 @@ so the result does not depend on the slice boundaries.
 
 import math
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import numpy as np
 
-from workers.collectives.buffers import GradientCodec, copy_received
+from workers.collectives.buffers import GradientCodec, NamedBuffers
 from workers.collectives.group import Group, Outgoing, Received
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
@@ -22,14 +22,18 @@ from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
 from workers.numerics.records import NO_RECORDS, StepRecords, collect_records
 from workers.numerics.reduction import Subtree, combine_below, cover
+from workers.numerics.routes import Route, list_transfers, route_slices
 
 CHUNK = 1 << 16
 """Floats summed at a time, chosen to keep partial sums in the L2 cache."""
 PIECE = 1 << 19
 """Approximate floats per pipelined message between nodes. Smaller pieces add more latency than they hide."""
 
-Load = Mapping[int, tuple[Sequence[memoryview], Sequence[memoryview]]]
-"""By peer: the buffers to send to it, and those to receive into."""
+Span = tuple[int, int]
+"""The elements [begin, end) of the flat buffer."""
+Routes = Sequence[tuple[Span, Route]]
+Parts = dict[Span, dict[Subtree, Floats]]
+"""All ranks' partial sums of the spans that one rank reduces."""
 
 
 class Accumulator(Protocol):
@@ -55,8 +59,8 @@ class Totals:
     micro_batch_count: int
     mine: Mapping[Subtree, Floats]
     """The sums of this rank's subtrees."""
-    theirs: Mapping[Subtree, Floats]
-    """The first piece of the peers' sums for this rank's slice."""
+    parts: Parts
+    """All ranks' partial sums of the first piece of this rank's slice."""
     hasher: GradientHasher | None = None
     """With it, each rank hashes its slice of the result while that is in the cache, and sends the digests along."""
     records: StepRecords = NO_RECORDS
@@ -82,6 +86,21 @@ class ReduceTimes:
         return received
 
 
+class _Round:
+    """The contents of one exchange. Each of `peers` gets and sends a message, even without buffers."""
+
+    __slots__ = ("expected", "parts", "sent")
+
+    def __init__(self, peers: Sequence[int] = ()) -> None:
+        self.sent: defaultdict[int, list[memoryview]] = defaultdict(list)
+        self.expected: defaultdict[int, list[tuple[Span, Subtree | None, Floats]]] = defaultdict(list)
+        """By peer: the span, the subtree and the memory of each array that it sends. A total has no subtree."""
+        self.parts: Parts = {}
+        for peer in peers:
+            self.sent[peer] = []
+            self.expected[peer] = []
+
+
 class TreeReduce:
     """All-reduce for one fully connected generation, with buffers allocated once.
 
@@ -93,6 +112,9 @@ class TreeReduce:
 
     `dp_group` is the data-parallel group (default: all ranks), and `ranges` gives each of its ranks' micro-batches.
     Headers are all-gathered across the whole generation.
+
+    `routes` replaces the equal slices with one piece of any spans, in ascending order. `shared` must then reach from
+    the first of this rank's spans to its last.
     """
 
     def __init__(
@@ -102,21 +124,23 @@ class TreeReduce:
         ranges: Sequence[tuple[int, int]],
         shared: Floats,
         dp_group: Sequence[int] | None = None,
+        routes: Routes | None = None,
     ) -> None:
         self._group = group
         self._layout = layout
-        dp_group = range(group.size) if dp_group is None else dp_group
-        self._ranges = dict(zip(dp_group, ranges, strict=True))
-        self._peers = [rank for rank in dp_group if rank != group.rank]
-        self._others = [rank for rank in range(group.size) if rank not in dp_group]
-        self._piece_count = max(1, math.ceil(layout.size / (PIECE * len(dp_group)))) if group.far else 1
-        self._cuts = {
-            rank: [slice(begin + low, begin + high) for low, high in slices(end - begin, self._piece_count)]
-            for rank, (begin, end) in zip(dp_group, slices(layout.size, len(dp_group)), strict=True)
-        }
+        ranks = tuple(range(group.size) if dp_group is None else dp_group)
+        self._ranges = dict(zip(ranks, ranges, strict=True))
+        self._others = [*range(group.rank), *range(group.rank + 1, group.size)]
+        pieces = _route_pieces(layout.size, ranks, is_pipelined=bool(group.far)) if routes is None else [routes]
+        self._pieces = [list_transfers(group.rank, piece) for piece in pieces]
+        self._shares_digests = routes is None
+        """Digests are identified by their offsets, which differ between differently partitioned replicas."""
         self._gradient_codec = GradientCodec(layout, group.far)
         self._shared = shared
-        self._inbox: dict[tuple[int, Subtree], Floats] = {}
+        self._base = next((begin for (begin, _), _ in self._pieces[0].reduced), 0)
+        """The offset in the flat buffer at which `shared` begins."""
+        self._inbox = NamedBuffers(lambda size: np.empty(size, np.float32))
+        """The receive buffers for the peers' partial sums. Unused with shared memory."""
         self.times = ReduceTimes()
 
     def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
@@ -124,26 +148,22 @@ class TreeReduce:
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
-        no_buffers = dict.fromkeys((*self._peers, *self._others), ((), ()))
-        return self._order_headers(header, self._exchange(encode(header), no_buffers))
+        outgoing = dict.fromkeys(self._others, Outgoing(encode(header)))
+        return self._order_headers(header, self.times.exchange(self._group, outgoing, dict.fromkeys(outgoing, ())))
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
-        load = {**self._list_buffers(0, micro_batch_count, mine), **dict.fromkeys(self._others, ((), ()))}
-        received = self._exchange(encode(header), load)
-        return totals_of(
-            self._order_headers(header, received),
-            micro_batch_count,
-            mine,
-            self._unpack_sums(micro_batch_count, received, 0),
-        )
+        first = _Round(self._others)
+        self._list_sums(first, 0, micro_batch_count, mine)
+        headers = self._order_headers(header, self._exchange(encode(header), first))
+        return totals_of(headers, micro_batch_count, mine, first.parts)
 
     def scatter(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Exchange the first piece of `mine` without headers. The totals describe an unnormalized sum."""
-        theirs = self._unpack_sums(
-            micro_batch_count, self._exchange(b"", self._list_buffers(0, micro_batch_count, mine)), 0
-        )
-        return Totals((), 1.0, 1.0, micro_batch_count, mine, theirs)
+        first = _Round()
+        self._list_sums(first, 0, micro_batch_count, mine)
+        self._exchange(b"", first)
+        return Totals((), 1.0, 1.0, micro_batch_count, mine, first.parts)
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`.
@@ -151,142 +171,134 @@ class TreeReduce:
         Round `turn` exchanges the partial sums of piece `turn` and the results of piece `turn - 2`, and meanwhile
         reduces piece `turn - 1`. `collect` or `scatter` has run round 0.
         """
-        theirs = totals.theirs
+        totals = totals if self._shares_digests else replace(totals, hasher=None)
+        parts = totals.parts
+        count = len(self._pieces)
         self._digests: dict[int, int] = {}
-        for turn in range(1, self._piece_count + 2):
-            load = self._list_buffers(turn, totals.micro_batch_count, totals.mine, result)
-            digests = encode(self._digests) if turn > self._piece_count and self._digests else b""
-            received = self._exchange(digests, load, self._reduce_piece(turn - 1, theirs, totals, result))
-            began = time.perf_counter()
-            if turn < self._piece_count:
-                theirs = self._unpack_sums(totals.micro_batch_count, received, turn)
+        for turn in range(1, count + 2):
+            current = _Round()
+            if turn < count:
+                self._list_sums(current, turn, totals.micro_batch_count, totals.mine)
             if turn >= 2:
-                for peer, arrival in received.items():
-                    copy_received(Received(b"", arrival.buffers[-1:]), load[peer][1][-1:])
-                    cut = self._cuts[peer][turn - 2]
-                    self._gradient_codec.open(peer, result[cut], cut.start)
-                    if arrival.header:
-                        self._digests |= decode(dict[int, int], arrival.header)
+                self._list_totals(current, turn - 2, self._shared, result)
+            digests = encode(self._digests) if turn > count and self._digests else b""
+            for arrival in self._exchange(digests, current, self._reduce_piece(parts, totals, result)).values():
+                if arrival.header:
+                    self._digests |= decode(dict[int, int], arrival.header)
+            parts = current.parts
             # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
-            self.times.exchange_seconds += time.perf_counter() - began
         if totals.hasher is not None:
             totals.hasher.known |= self._digests
 
-    def _list_buffers(
-        self, turn: int, micro_batch_count: int, mine: Mapping[Subtree, Floats], result: Floats | None = None
-    ) -> Load:
-        """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
-        if self._piece_count == turn == 1:
-            return {}  # a single piece must be reduced before any result can be sent
-        load: dict[int, tuple[list[memoryview], list[memoryview]]] = {peer: ([], []) for peer in self._peers}
-        own = self._cuts[self._group.rank]
-        results: dict[int, memoryview] = {}
-        if result is not None and turn >= 2:
-            added = self._shared[self._locate_piece(turn - 2)]
-            results = self._gradient_codec.sent_to(self._peers, added, own[turn - 2].start)
-        for peer, (sent, places) in load.items():
-            if turn < self._piece_count:
-                cut = self._cuts[peer][turn]
-                sent += [self._gradient_codec.sent(peer, flat[cut], cut.start) for flat in mine.values()]
-                places += [
-                    self._gradient_codec.place(peer, self._get_receive_buffer(peer, node, turn), own[turn].start)
-                    for node in cover(micro_batch_count, *self._ranges[peer])
-                ]
-            if result is not None and peer in results:
-                cut = self._cuts[peer][turn - 2]
-                sent.append(results[peer])
-                places.append(self._gradient_codec.place(peer, result[cut], cut.start))
-        return load
+    def gather(self, own: Floats, result: Floats) -> None:
+        """Run only the all-gather, for `routes`. The caller has reduced this rank's spans into `own`, not `shared`."""
+        last = _Round()
+        self._list_totals(last, 0, own, result)
+        self._exchange(b"", last)
+        self._group.confirm()
 
-    def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
-        """Exchange `load`, if any, and complete `work`, overlapping the two."""
+    def _list_sums(self, into: _Round, piece: int, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> None:
+        """Add the reduce-scatter of a piece to a round."""
+        transfers = self._pieces[piece]
+        for (begin, end), reducer in transfers.sent:
+            into.sent[reducer] += [self._gradient_codec.sent(reducer, flat[begin:end], begin) for flat in mine.values()]
+        for index, (span, route) in enumerate(transfers.reduced):
+            begin, end = span
+            into.parts[span] = {node: flat[begin:end] for node, flat in mine.items()}
+            for peer in route.senders:
+                expected = into.expected[peer]
+                for node in cover(micro_batch_count, *self._ranges[peer]):
+                    # One piece arrives while the previous one is added.
+                    expected.append((span, node, self._inbox.floats((peer, node, piece % 2, index), end - begin)))
+
+    def _list_totals(self, into: _Round, piece: int, own: Floats, result: Floats) -> None:
+        """Add the all-gather of a piece to a round."""
+        transfers = self._pieces[piece]
+        for (begin, end), route in transfers.reduced:
+            total = own[begin - self._base : end - self._base]
+            for peer, view in self._gradient_codec.sent_to(route.holders, total, begin).items():
+                into.sent[peer].append(view)
+        for span, reducer in transfers.fetched:
+            into.expected[reducer].append((span, None, result[span[0] : span[1]]))
+
+    def _exchange(self, header: bytes, contents: _Round, work: Iterable[None] = ()) -> dict[int, Received]:
+        """Run a round and complete `work`, overlapping the two. Then complete the round's parts and totals."""
         began = time.perf_counter()
         sum_seconds_before = self.times.sum_seconds
+        codec = self._gradient_codec
         remaining_work = iter(work)
         received: dict[int, Received] = {}
-        if load:
-            outgoing = {peer: Outgoing(header, sent) for peer, (sent, _) in load.items()}
-            received = self._group.exchange(
-                outgoing, {peer: places for peer, (_, places) in load.items()}, remaining_work
-            )
+        if contents.sent or contents.expected:
+            outgoing = {peer: Outgoing(header, sent) for peer, sent in contents.sent.items()}
+            places = {
+                peer: [codec.place(peer, flat, span[0]) for span, _, flat in expected]
+                for peer, expected in contents.expected.items()
+            }
+            received = self._group.exchange(outgoing, places, remaining_work)
         for _ in remaining_work:
             pass
+        for peer, arrival in received.items():
+            for (span, node, flat), buffer in zip(contents.expected[peer], arrival.buffers, strict=True):
+                values = codec.taken(peer, buffer, flat, span[0])
+                if node is None:
+                    flat[...] = values  # NumPy copies nothing if the total has arrived in place
+                else:
+                    contents.parts[span][node] = values
         self.times.exchange_seconds += time.perf_counter() - began - (self.times.sum_seconds - sum_seconds_before)
         return received
 
-    def _unpack_sums(
-        self, micro_batch_count: int, received: Mapping[int, Received], piece: int
-    ) -> dict[Subtree, Floats]:
-        """Extract the peers' partial sums from their messages."""
-        begin = self._cuts[self._group.rank][piece].start
-        sums: dict[Subtree, Floats] = {}
-        for peer in self._peers:
-            nodes = cover(micro_batch_count, *self._ranges[peer])
-            for node, buffer in zip(nodes, received[peer].buffers, strict=False):
-                sums[node] = self._gradient_codec.taken(
-                    peer, buffer, self._get_receive_buffer(peer, node, piece), begin
-                )
-        return sums
-
-    def _reduce_piece(
-        self, piece: int, theirs: Mapping[Subtree, Floats], totals: Totals, result: Floats
-    ) -> Iterator[None]:
-        """Add a piece of this rank's slice along the tree, a chunk at a time."""
-        base = self._cuts[self._group.rank][0].start
-        for cut in self._cuts[self._group.rank][piece : piece + 1]:
-            parts = {node: flat[cut] for node, flat in totals.mine.items()} | dict(theirs)
-            unhashed = deque(totals.hasher.list_chunks(result[cut]) if totals.hasher else ())
-            for kind, begin, end in self._split_chunks(cut.start, cut.stop):
+    def _reduce_piece(self, parts: Parts, totals: Totals, result: Floats) -> Iterator[None]:
+        """Add this rank's spans of a piece along the tree, a chunk at a time."""
+        has_peers = len(self._ranges) > 1
+        for (first, last), sums in parts.items():
+            unhashed = deque(totals.hasher.list_chunks(result[first:last]) if totals.hasher else ())
+            for kind, begin, end in split_chunks(self._layout, first, last):
                 began = time.perf_counter()
-                pieces = {node: part[begin - cut.start : end - cut.start] for node, part in parts.items()}
+                is_whole = end - begin == last - first
+                pieces = sums if is_whole else {node: part[begin - first : end - first] for node, part in sums.items()}
                 target = result[begin:end]
                 # `result` may be one of the partial sums, so the total must form elsewhere.
-                scratch = self._shared[begin - base : end - base] if self._peers else target
+                scratch = self._shared[begin - self._base : end - self._base] if has_peers else target
                 total = sum_subtree(kind, (0, totals.micro_batch_count), pieces, scratch)
                 average(kind, total, totals.weight, totals.samples, scratch)
-                if self._peers:
-                    np.copyto(target, scratch)
-                while totals.hasher and unhashed and unhashed[0][1] <= end - cut.start:
+                if has_peers:
+                    target[...] = scratch
+                while totals.hasher and unhashed and unhashed[0][1] <= end - first:
                     offset, _ = unhashed.popleft()
                     self._digests[offset] = totals.hasher.hash_chunk(offset)
                 self.times.sum_seconds += time.perf_counter() - began
                 yield
-
-    def _split_chunks(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
-        for section in self._layout.sections:
-            first = max(base, section.begin)
-            last = min(limit, section.end)
-            for begin in range(first, last, CHUNK):
-                yield section.kind, begin, min(begin + CHUNK, last)
-
-    def _get_receive_buffer(self, peer: int, node: Subtree, piece: int) -> Floats:
-        """Return the receive buffer for a piece of a peer's partial sum. Unused with shared memory."""
-        own = self._cuts[self._group.rank]
-        if (peer, node) not in self._inbox:  # one piece arrives while the previous one is added
-            shape = min(2, self._piece_count), max(cut.stop - cut.start for cut in own)
-            self._inbox[peer, node] = np.empty(shape, dtype=np.float32)
-        return self._inbox[peer, node][piece % 2, : own[piece].stop - own[piece].start]
-
-    def _locate_piece(self, piece: int) -> slice:
-        """Return a piece's range relative to this rank's slice."""
-        own = self._cuts[self._group.rank]
-        return slice(own[piece].start - own[0].start, own[piece].stop - own[0].start)
 
     def _order_headers(self, mine: Header, received: Mapping[int, Received]) -> tuple[Header, ...]:
         theirs = {rank: decode(Header, arrival.header) for rank, arrival in received.items()}
         return tuple(mine if rank == self._group.rank else theirs[rank] for rank in range(self._group.size))
 
 
+def _route_pieces(size: int, ranks: tuple[int, ...], *, is_pipelined: bool) -> list[Routes]:
+    """Split a buffer into one slice per rank, and return the routes of each piece of these slices."""
+    count = max(1, math.ceil(size / (PIECE * len(ranks)))) if is_pipelined else 1
+    spans = [
+        [(begin + low, begin + high) for low, high in slices(end - begin, count)]
+        for begin, end in slices(size, len(ranks))
+    ]
+    return [route_slices(piece, ranks) for piece in zip(*spans, strict=True)]
+
+
 def totals_of(
-    headers: tuple[Header, ...],
-    micro_batch_count: int,
-    mine: Mapping[Subtree, Floats],
-    theirs: Mapping[Subtree, Floats],
+    headers: tuple[Header, ...], micro_batch_count: int, mine: Mapping[Subtree, Floats], parts: Parts
 ) -> Totals:
     """Build the all-reduce state from all headers and the partial sums of this rank's slice."""
     records = collect_records(headers)
-    return Totals(headers, records.weight, records.samples, micro_batch_count, mine, theirs, records=records)
+    return Totals(headers, records.weight, records.samples, micro_batch_count, mine, parts, records=records)
+
+
+def split_chunks(layout: FlatLayout, first: int, last: int) -> Iterator[tuple[Kind, int, int]]:
+    """Yield the kind and the span of each chunk of the elements [first, last)."""
+    for section in layout.sections:
+        end = min(last, section.end)
+        for begin in range(max(first, section.begin), end, CHUNK):
+            yield section.kind, begin, min(begin + CHUNK, end)
 
 
 def sum_subtree(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:

@@ -1,6 +1,7 @@
 """All-reduce across differently partitioned replicas is bitwise reproducible."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 import msgspec
 import numpy as np
@@ -13,6 +14,7 @@ from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout, Plan
+from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups, list_dp_replicas
 from workers.numerics.records import pack_records
@@ -56,7 +58,10 @@ def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) 
                     whole = next(other for other in LAYOUT.slots if other.name == slot.name)
                     slot.cut(sums[node])[:] = whole.cut(flat)
             result = next(iter(sums.values()), result)  # in place, as in training
-            tree.finish(tree.collect(header, occupied, sums), result)
+            hasher = GradientHasher(result, {slot.name: slot for slot in mine.gradients})
+            tree.finish(replace(tree.collect(header, occupied, sums), hasher=hasher), result)
+            # A peer's digest of the same offset may belong to another tensor.
+            assert all(digest == hasher.hash_chunk(offset) for offset, digest in hasher.known.items())
         tree.gather_headers(header)  # all peers have read the shared buffers
         return {slot.name: slot.cut(result).tobytes() for slot in mine.slots}
 
