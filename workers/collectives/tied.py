@@ -1,13 +1,16 @@
 """Summation of the gradients of tied weights, within and across pipeline stages.
 
 Each use of a tied weight has its own gradient slot. A running sum visits the uses in a fixed order, and the last holder
-returns the total to the others, so the result does not depend on where the uses are. Transfers follow the ring of
-pipeline ranks, because large generations connect only adjacent stages. The first and last stages are adjacent.
+returns the total to the others, so the result does not depend on where the uses are, or on the transport. Between
+hosts, transfers follow the ring of pipeline ranks, because large generations connect only adjacent stages. The first
+and last stages are adjacent.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
@@ -20,6 +23,13 @@ from workers.numerics.mesh import RankGroups
 
 CHUNK = 1 << 19
 """Floats per message, which bounds the receive buffer."""
+
+Move = Callable[[Any, int, Sequence[int], Any], None]
+"""Given (total, source, targets, use), replaces each target's total with the source's, plus `use` unless that is None.
+
+The source and the targets are pipeline ranks, and all ranks of the pipeline make the same calls. `total` and `use` are
+vectors in host or device memory (`Value`), and may be the same one.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +60,17 @@ def sum_tied_gradients(
         if group is None or groups is None:
             _sum_locally([local[name] for name, _ in weight.uses if name in local])
         else:
-            _sum_across_stages(_StageRing(group, groups.pp_group), weight, local)
+            sum_tied_weight(weight, local, partial(_StageRing(group, groups.pp_group).move, weight.name))
+
+
+def sum_tied_weight(weight: TiedWeight, local: Mapping[str, Any], move: Move) -> None:
+    """Write a tied weight's total to the first of `local`, this rank's gradients by slot name."""
+    total = next(iter(local.values()), np.empty(0, np.float32))
+    for (_, source), (name, target) in pairwise(weight.uses):
+        move(total, source, [target], local.get(name))
+    last = weight.uses[-1][1]
+    if others := sorted({stage for _, stage in weight.uses + weight.copies} - {last}):
+        move(total, last, others, None)
 
 
 def find_route(source: int, target: int, stages: int) -> list[int]:
@@ -66,17 +86,6 @@ def _sum_locally(gradients: Sequence[Floats]) -> None:
         np.add(gradients[0], gradient, out=gradients[0])
 
 
-def _sum_across_stages(ring: "_StageRing", weight: TiedWeight, local: Mapping[str, Floats]) -> None:
-    total = next(iter(local.values()), np.empty(0, np.float32))
-    for (_, source), (name, target) in pairwise(weight.uses):
-        for part, running in ring.transfer(weight.name, total, source, target):
-            np.add(running, local[name][part], out=total[part])
-    last = weight.uses[-1][1]
-    for holder in sorted({stage for _, stage in weight.uses + weight.copies} - {last}):
-        for part, values in ring.transfer(weight.name, total, last, holder):
-            total[part] = values
-
-
 class _StageRing:
     """Chunked transfers between any two ranks of a pipeline."""
 
@@ -84,32 +93,38 @@ class _StageRing:
         self._group = group
         self._ranks = ranks
 
-    def transfer(self, name: str, values: Floats, source: int, target: int) -> Iterator[tuple[slice, Floats]]:
-        """Yield the source's `values` on the target, in chunks. Other ranks yield nothing, but send or relay."""
+    def move(self, name: str, total: Floats, source: int, targets: Sequence[int], use: Floats | None) -> None:
+        """See Move. The ranks between the source and a target relay the total."""
         rank = self._group.rank
-        route = [self._ranks[stage] for stage in find_route(source, target, len(self._ranks))]
-        if route == [rank]:
-            yield slice(None), values
-        elif rank == route[0]:
-            self._send(route[1], name, values)
-        elif rank == route[-1]:
-            yield from self._receive(route[-2], name, len(values))
-        elif rank in route:
-            self._relay(route[route.index(rank) - 1], route[route.index(rank) + 1])
+        for target in targets:
+            route = [self._ranks[stage] for stage in find_route(source, target, len(self._ranks))]
+            if route == [rank] and use is not None:
+                total += use
+            elif rank == route[0]:
+                self._send(route[1], name, total)
+            elif rank == route[-1]:
+                self._receive(route[-2], name, total, use)
+            elif rank in route:
+                self._relay(route[route.index(rank) - 1], route[route.index(rank) + 1])
 
     def _send(self, peer: int, name: str, values: Floats) -> None:
         self._group.exchange({peer: Outgoing(encode((name, len(values))))}, {})
         for part in _split(len(values)):
             self._group.exchange({peer: Outgoing(b"", [as_bytes(values[part])])}, {})
 
-    def _receive(self, peer: int, name: str, size: int) -> Iterator[tuple[slice, Floats]]:
+    def _receive(self, peer: int, name: str, total: Floats, use: Floats | None) -> None:
+        size = len(total)
         announced = self._receive_header(peer)
         if announced != (name, size):
             raise WireError(f"rank {peer} sent the tied gradient {announced}, expected {(name, size)}")
         buffer = np.empty(min(size, CHUNK), np.float32)
         for part in _split(size):
             arrival = self._group.exchange({}, {peer: [as_bytes(buffer[: part.stop - part.start])]})[peer]
-            yield part, np.frombuffer(arrival.buffers[0], np.float32)
+            values = np.frombuffer(arrival.buffers[0], np.float32)
+            if use is None:
+                total[part] = values
+            else:
+                np.add(values, use[part], out=total[part])
         self._group.confirm()
 
     def _relay(self, source: int, target: int) -> None:

@@ -10,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from workers.numerics.routes import Route, Transfers, list_transfers
+
 ALIGNMENT = 256
 """The length of a span is a multiple of this many elements."""
 
@@ -44,6 +46,11 @@ def plan_rounds(
         rounds[number] += turn
         free_from.update(dict.fromkeys(turn[0].holders, number + 1))
     return [rounds[number] for number in sorted(rounds)]
+
+
+def route_round(rank: int, ranks: tuple[int, ...], pieces: Round) -> Transfers[Piece]:
+    """Return a rank's side of a round, in which all `ranks` send their partial sums."""
+    return list_transfers(rank, ((piece, Route(piece.reducer, ranks, piece.holders)) for piece in pieces))
 
 
 def _split_turns(

@@ -11,9 +11,11 @@ import pytest
 
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import Outgoing
-from workers.collectives.tied import TiedWeight, sum_tied_gradients
+from workers.collectives.tied import TiedWeight, sum_tied_gradients, sum_tied_weight
 from workers.common.errors import PeerLost, WireError
 from workers.common.wire.protocol import Layout
+from workers.compute.transport.all_reduce import DirectStages
+from workers.compute.transport.host import HostCommunicator
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 
@@ -24,6 +26,7 @@ USES = [np.random.default_rng(use).standard_normal(SIZE, np.float32) * np.float3
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     monkeypatch.setattr("workers.collectives.tied.CHUNK", 10_000)
+    monkeypatch.setattr("workers.compute.transport.all_reduce.ROUND_ELEMENTS", 10_000)
 
 
 def tie(stages):
@@ -68,6 +71,24 @@ def test_every_holder_gets_the_sum_in_use_order(stages, near):
         found = together(ranks, lambda rank, group: sum_on_rank(rank, group, stages))
     total = reduce(np.add, USES[: len(stages)]).tobytes()
     assert found == [total if stage in stages else b"" for stage in range(5)]
+
+
+@pytest.mark.parametrize("stages", [(2, 2, 2), (0, 2, 0, 2), (2, 0, 0, 1)])
+def test_the_direct_transport_gives_the_same_sum_also_to_a_copy(stages):
+    weight = replace(tie(stages), copies=(("copy", 3),))
+
+    def act(rank, group):
+        local = {name: USES[int(name)].copy() for name, stage in weight.uses if stage == rank.rank}
+        if rank.rank == 3:
+            local["copy"] = np.ones(SIZE, np.float32)
+        sum_tied_weight(weight, local, DirectStages(HostCommunicator(group), range(4), rank.rank).move)
+        barrier(group)
+        return next(iter(local.values()), np.empty(0)).tobytes()
+
+    with members(4, layout=Layout(stages=4)) as ranks:
+        found = together(ranks, act)
+    total = reduce(np.add, USES[: len(stages)]).tobytes()
+    assert found == [total if stage in (*stages, 3) else b"" for stage in range(4)]
 
 
 def test_a_degraded_replica_gets_the_same_sum():

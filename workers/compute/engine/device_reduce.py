@@ -16,7 +16,7 @@ import numpy as np
 from workers.collectives.buckets import find_order_sender
 from workers.collectives.grid_reduce import slice_layout
 from workers.collectives.reduce import Reduce, create_all_reduce
-from workers.collectives.tied import TiedWeight, sum_tied_gradients
+from workers.collectives.tied import TiedWeight, sum_tied_gradients, sum_tied_weight
 from workers.collectives.transport import Transport
 from workers.collectives.tree import Accumulator, Totals
 from workers.common.wire.headers import Header
@@ -24,11 +24,12 @@ from workers.common.wire.protocol import Plan
 from workers.compute.device.arrays import DeviceArray, Value, download
 from workers.compute.engine.device_gradients import ResidentAccumulator
 from workers.compute.engine.model import Model
-from workers.compute.transport.all_reduce import ROUND_ELEMENTS, DeviceAllReduce, sum_tied_directly
+from workers.compute.transport.all_reduce import ROUND_ELEMENTS, DeviceAllReduce, DirectStages
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, cover
-from workers.numerics.rounds import Round, plan_rounds
+from workers.numerics.rounds import Piece, plan_rounds, route_round
+from workers.numerics.routes import Transfers
 
 
 class DeviceReduce:
@@ -67,7 +68,7 @@ class DeviceReduce:
         self._order_sender = find_order_sender(self._groups)
         self._must_send_order = self._rank == self._order_sender
         self._completed: Sequence[int] = ()
-        self._rounds: dict[tuple[int, bool], list[Round]] = {}
+        self._rounds: dict[tuple[int, bool], list[Transfers[Piece]]] = {}
         self.times = host.times
 
     def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
@@ -134,7 +135,8 @@ class DeviceReduce:
             holders = [
                 ranks if owner is None or self._needs_all else ranks[owner::stride] for owner in gradients.owners
             ]
-            self._rounds[key] = plan_rounds(gradients.sizes, holders, self._order, ROUND_ELEMENTS // key[0])
+            planned = plan_rounds(gradients.sizes, holders, self._order, ROUND_ELEMENTS // key[0])
+            self._rounds[key] = [route_round(self._rank, ranks, pieces) for pieces in planned]
         communicator = self._transport.get_communicator(ranks)
         rounds = self._rounds[key]
         return DeviceAllReduce(
@@ -173,7 +175,7 @@ class DeviceReduce:
                 self._sum_tied_through_host(weight, local)
             else:
                 communicator = self._transport.get_communicator(ranks) if spans_stages else self._transport.host
-                sum_tied_directly(communicator, ranks, model.mesh.stage, weight, local)
+                sum_tied_weight(weight, local, DirectStages(communicator, ranks, model.mesh.stage).move)
 
     def _sum_tied_through_host(self, weight: TiedWeight, local: Mapping[str, Value]) -> None:
         """Use the host's route, on which other stages relay the sums between ranks without a connection."""

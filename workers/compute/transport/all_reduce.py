@@ -7,16 +7,17 @@ does not depend on when a rank's gradients are complete, so it is the same on al
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
-from workers.collectives.tied import TiedWeight
 from workers.collectives.transport import Communicator, Exchange, Parts
 from workers.compute.device.arrays import DeviceArray, Value, make_empty
 from workers.compute.transport.sums import view_range
 from workers.numerics.reduction import Subtree, combine
-from workers.numerics.rounds import Piece, Round
+from workers.numerics.rounds import Piece
+from workers.numerics.routes import Transfers
 
 ROUND_ELEMENTS = 1 << 26
 """The most partial sums that a rank adds in a round, which take 256 MiB of staging memory in float32."""
@@ -31,7 +32,7 @@ BucketSums = dict[Subtree, DeviceArray]
 class _Scatter:
     """A round whose partial sums are under way."""
 
-    pieces: Round
+    transfers: Transfers[Piece]
     parts: list[BucketSums]
     """All partial sums of each piece that this rank reduces."""
     exchange: Exchange | None
@@ -48,7 +49,7 @@ class DeviceAllReduce:
         communicator: Communicator,
         rank: int,
         nodes: Mapping[int, Sequence[Subtree]],
-        rounds: Sequence[Round],
+        rounds: Sequence[Transfers[Piece]],
         sums: Sequence[BucketSums],
         sizes: Sequence[int],
         dtype: np.dtype[Any],
@@ -70,10 +71,12 @@ class DeviceAllReduce:
     @property
     def can_advance(self) -> bool:
         """Whether this rank has all its sums for the next round, and may start it."""
-        if len(self._scatters) == WINDOW and not self.may_wait:
+        is_blocked = len(self._scatters) == WINDOW and not self.may_wait
+        if is_blocked or not self._waiting:
             return False
         count = len(self._nodes[self._rank])
-        return bool(self._waiting) and all(len(self._sums[piece.bucket]) == count for piece in self._waiting[0])
+        pieces = chain(self._waiting[0].sent, self._waiting[0].reduced)
+        return all(len(self._sums[piece.bucket]) == count for piece, _ in pieces)
 
     def advance(self) -> None:
         """Start the rounds that are ready. This waits only for those that an earlier call has started."""
@@ -96,25 +99,23 @@ class DeviceAllReduce:
             self._latest.wait()
         return self._totals
 
-    def _scatter(self, pieces: Round) -> _Scatter:
+    def _scatter(self, transfers: Transfers[Piece]) -> _Scatter:
         sends = defaultdict[int, list[DeviceArray]](list)
         receives = defaultdict[int, list[DeviceArray]](list)
+        for piece, reducer in transfers.sent:
+            for part in self._view_sums(piece).values():
+                sends[reducer].append(part)
         all_parts = []
-        for piece in pieces:
-            parts = {node: view_range(item, piece.begin, piece.end) for node, item in self._sums[piece.bucket].items()}
-            if piece.reducer != self._rank:
-                for part in parts.values():
-                    sends[piece.reducer].append(part)
-                continue
-            for peer, nodes in self._nodes.items():
-                for node in nodes if peer != self._rank else ():
+        for piece, route in transfers.reduced:
+            parts = self._view_sums(piece)
+            length = piece.end - piece.begin
+            for peer in route.senders:
+                for node in self._nodes[peer]:
                     # The first of `parts` is always the memory of the total.
-                    is_first = not parts
-                    length = piece.end - piece.begin
-                    parts[node] = self._view_total(piece) if is_first else make_empty((length,), self._dtype)
+                    parts[node] = make_empty((length,), self._dtype) if parts else self._view_total(piece)
                     receives[peer].append(parts[node])
             all_parts.append(parts)
-        return _Scatter(pieces, all_parts, self._start(sends, receives))
+        return _Scatter(transfers, all_parts, self._start(sends, receives))
 
     def _gather(self, scatter: _Scatter) -> None:
         if scatter.exchange is not None:
@@ -123,17 +124,16 @@ class DeviceAllReduce:
             _add_into_first(self._micro_batch_count, parts)
         sends = defaultdict[int, list[DeviceArray]](list)
         receives = defaultdict[int, list[DeviceArray]](list)
-        for piece in scatter.pieces:
-            if self._rank not in piece.holders:
-                continue
+        for piece, route in scatter.transfers.reduced:
             total = self._view_total(piece)
-            if piece.reducer != self._rank:
-                receives[piece.reducer].append(total)
-                continue
-            for peer in piece.holders:
-                if peer != self._rank:
-                    sends[peer].append(total)
+            for peer in route.holders:
+                sends[peer].append(total)
+        for piece, reducer in scatter.transfers.fetched:
+            receives[reducer].append(self._view_total(piece))
         self._start(sends, receives)
+
+    def _view_sums(self, piece: Piece) -> BucketSums:
+        return {node: view_range(item, piece.begin, piece.end) for node, item in self._sums[piece.bucket].items()}
 
     def _view_total(self, piece: Piece) -> DeviceArray:
         bucket = piece.bucket
@@ -164,45 +164,54 @@ def add_in_place(total: DeviceArray, value: DeviceArray) -> DeviceArray:
     return total
 
 
-def sum_tied_directly(
-    communicator: Communicator, ranks: Sequence[int], stage: int, weight: TiedWeight, local: Mapping[str, Value]
-) -> None:
-    """Write a tied weight's total to its first vector in `local`, in the order of workers/collectives/tied.py.
+@dataclass(frozen=True, slots=True)
+class DirectStages:
+    """Transfers of a tied weight's running sum without a relay. This rank is at `stage` of the pipeline `ranks`."""
 
-    `ranks` is the pipeline, in which this rank is at `stage`. Only the ranks that hold the weight take part.
-    """
-    size = next((value.size for value in local.values()), 0)
-    last = weight.uses[-1][1]
-    others = sorted({holder for _, holder in weight.uses + weight.copies} - {last})
-    for begin in range(0, size, ROUND_ELEMENTS):
-        parts = {name: _cut(value, begin, min(begin + ROUND_ELEMENTS, size)) for name, value in local.items()}
-        total = next(iter(parts.values()))
-        source = weight.uses[0][1]
-        for name, target in weight.uses[1:]:
-            if source == stage != target:
-                communicator.start({ranks[target]: [total]}, {}).wait()
-            elif target == stage:
-                _add_use(communicator, None if source == stage else ranks[source], parts[name], total)
-            source = target
-        if stage != last:
-            communicator.start({}, {ranks[last]: [total]}).wait()
-        elif others:
-            communicator.start({ranks[holder]: [total] for holder in others}, {}).wait()
+    communicator: Communicator
+    ranks: Sequence[int]
+    stage: int
+
+    def move(self, total: Value, source: int, targets: Sequence[int], use: Value | None) -> None:
+        """See Move (workers/collectives/tied.py)."""
+        if self.stage in targets:
+            self._update(total, source, use)
+        elif self.stage == source:
+            for part in _split(total):
+                self.communicator.start({self.ranks[target]: [part] for target in targets}, {}).wait()
+
+    def _update(self, total: Value, source: int, use: Value | None) -> None:
+        if use is total:  # the running sum must not overwrite it
+            for part in _split(total):
+                _add_to(part, self._receive(source, _make_empty_like(part)))
+            return
+        if self.stage != source:
+            for part in _split(total):
+                self._receive(source, part)
+        if use is not None:
+            _add_to(total, use)
+
+    def _receive(self, source: int, into: Value) -> Value:
+        self.communicator.start({}, {self.ranks[source]: [into]}).wait()
+        return into
 
 
-def _add_use(communicator: Communicator, peer: int | None, use: Value, total: Value) -> None:
-    """Add a use's gradient to the running sum in `total`, which first arrives from `peer`, if there is one."""
-    if peer is not None and use is total:
-        use = make_empty(total.shape, total.dtype) if isinstance(total, DeviceArray) else np.empty_like(total)
-        communicator.start({}, {peer: [use]}).wait()
-    elif peer is not None:
-        communicator.start({}, {peer: [total]}).wait()
+def _add_to(total: Value, value: Value) -> None:
     if isinstance(total, DeviceArray):
-        assert isinstance(use, DeviceArray)
-        add_in_place(total, use)
+        assert isinstance(value, DeviceArray)
+        add_in_place(total, value)
     else:
-        total += use
+        total += value
 
 
-def _cut(vector: Value, begin: int, end: int) -> Value:
-    return view_range(vector, begin, end) if isinstance(vector, DeviceArray) else vector[begin:end]
+def _make_empty_like(vector: Value) -> Value:
+    return make_empty(vector.shape, vector.dtype) if isinstance(vector, DeviceArray) else np.empty_like(vector)
+
+
+def _split(vector: Value) -> list[Value]:
+    """Return views of at most ROUND_ELEMENTS, which bounds the staging memory."""
+    size = vector.size
+    if size <= ROUND_ELEMENTS:
+        return [vector]
+    spans = [(begin, min(begin + ROUND_ELEMENTS, size)) for begin in range(0, size, ROUND_ELEMENTS)]
+    return [view_range(vector, *span) if isinstance(vector, DeviceArray) else vector[slice(*span)] for span in spans]
