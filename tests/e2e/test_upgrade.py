@@ -19,7 +19,7 @@ from tests.migrations.live_upgrade import LENGTH
 from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
-from tests.service_fixture import TINY, Muster, cli
+from tests.service_fixture import TINY, Json, Muster, cli
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
@@ -39,6 +39,16 @@ def cancel_endless_job(database: Path) -> None:
     """Request the cancellation before the service starts, which would otherwise launch that job's ranks."""
     with closing(sqlite3.connect(database)) as opened, opened:
         opened.execute("UPDATE jobs SET desired_run = 'cancel' WHERE name = 'running'")
+
+
+def run_upgrade(module: str, release: str, folder: Path, *arguments: str) -> Json:
+    """Run a scenario of `tests.migrations` in its own network namespace, and return its outcome."""
+    old = extract_release(release, folder)
+    alone = ["unshare", "-n", "sh", "-c", 'ip link set lo up; exec "$0" "$@"']
+    argv = [sys.executable, "-m", f"tests.migrations.{module}", str(old), str(folder), *arguments]
+    done = subprocess.run([*alone, *argv], cwd=ROOT, check=False, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
 
 
 @pytest.mark.release
@@ -89,12 +99,7 @@ def test_training_continues_through_a_controller_upgrade(
     release: str, parts: list[str], tmp_path: Path, postgres: Postgres
 ) -> None:
     """The old ranks train on until both the controller and the node are upgraded. The job then moves."""
-    old = extract_release(release, tmp_path)
-    alone = ["unshare", "-n", "sh", "-c", 'ip link set lo up; exec "$0" "$@"']
-    argv = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty(), *parts]
-    done = subprocess.run([*alone, *argv], cwd=ROOT, check=False, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
+    found = run_upgrade("live_upgrade", release, tmp_path, postgres.empty(), *parts)
     assert found["phase"] == "SUCCEEDED", found["reason"]
     assert found["has_survived"] == [True, False][: len(parts)]
     assert found["upgrades"].count("release_changed") == len(parts) - 1
@@ -103,3 +108,27 @@ def test_training_continues_through_a_controller_upgrade(
     assert failures == ["RANK_CRASH"] * kills, "only the kills use retries"
     assert found["result"]["weights_sha256"] == undisturbed(TINY, **LENGTH)["weights_sha256"]
     assert found["steps_redone"] == 0
+
+
+def split_at_restart(log: Path) -> tuple[list[str], str]:
+    """Return the digests of a script's steps before its only restart, and that of the state which it restored."""
+    _, before, after = (part.split() for part in log.read_text().split("start"))
+    return before[2::2], after[0]
+
+
+@pytest.mark.endurance
+@pytest.mark.postgres
+@needs_root
+def test_scripts_and_a_tokenization_move_to_an_upgraded_node(tmp_path: Path, postgres: Postgres) -> None:
+    found = run_upgrade("live_scripts", LATEST, tmp_path, postgres.empty())
+    for name, expected in {"scaled": [], "killed": ["RANK_CRASH"], "tokenize": []}.items():
+        job = found[name]
+        failures = [each for each in job["outcomes"] if each not in ("", "RESCALE", "SUPERSEDED", "FINISHED")]
+        assert (job["upgrades"], failures) == (["release_changed"], expected), job["events"]
+    steps, restored = split_at_restart(tmp_path / "scaled")
+    assert (restored, found["scaled"]["steps_redone"]) == (steps[-1], 0)
+    steps, restored = split_at_restart(tmp_path / "killed")
+    assert restored in steps
+    assert found["tokenize"]["phase"] == "SUCCEEDED", found["tokenize"]["reason"]
+    assert set(found["kept_parts"]) == {True}
+    assert found["differing_files"] == []
