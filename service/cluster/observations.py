@@ -1,22 +1,33 @@
-"""Cache of each host's last known status, written by listener threads and read by the reconcile loop."""
+"""Cache of each host's last known status, written by background threads and read by the reconcile loop."""
 
 import threading
+import time
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Callable, Container
 from datetime import timedelta
 
 from service.cluster.names import HostName
 from service.control.state.observation import Dead, HostSeen
 
+UPDATE_INTERVAL_PER_HOST = 0.00025
+"""Seconds per host between two notifications for one job.
+
+All hosts report after a failure, and a pass over the job takes time for each of them. Passes in direct succession would
+hold the GIL while the remaining reports wait.
+"""
+
 
 class Observations:
     """Thread-safe table of the last observation of every host."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
         self._changed = threading.Condition()
         self._seen: defaultdict[str, dict[int, HostSeen]] = defaultdict(dict)
         """Indexed by job, then host number, because the loop queries each of up to a thousand jobs separately."""
         self._updated_jobs: set[str] = set()
+        self._due_at: dict[str, float] = {}
+        """By job: the earliest time of its next notification."""
 
     def record(self, name: HostName, observed: HostSeen, is_update: bool = True) -> None:
         """Store an observation. A dead host stays dead, since its number is never used again."""
@@ -27,7 +38,7 @@ class Observations:
             if is_final or would_revive:
                 return
             self._seen[name.job][name.number] = observed
-            if is_update:
+            if is_update and name.job not in self._updated_jobs:
                 self._updated_jobs.add(name.job)
                 self._changed.notify_all()
 
@@ -54,11 +65,21 @@ class Observations:
                 number for number, observed in seen.items() if number in keep or not isinstance(observed, Dead)
             ]:
                 self._seen[job] = {number: seen[number] for number in left}
+            else:
+                self._due_at.pop(job, None)
 
     def wait(self, limit: timedelta) -> frozenset[str]:
-        """Wait up to `limit` for updates, then return and clear the set of updated jobs."""
+        """Wait up to `limit` for updates, and return the updated jobs whose notifications are due."""
+        deadline = self._now() + limit.total_seconds()
         with self._changed:
-            self._changed.wait_for(lambda: bool(self._updated_jobs), timeout=limit.total_seconds())
-            updated = frozenset(self._updated_jobs)
-            self._updated_jobs = set()
-            return updated
+            while True:
+                now = self._now()
+                due_at = {job: self._due_at.get(job, now) for job in self._updated_jobs}
+                due = frozenset(job for job, at in due_at.items() if at <= now)
+                if due or now >= deadline:
+                    break
+                self._changed.wait(min([deadline, *due_at.values()]) - now)
+            self._updated_jobs -= due
+            for job in due & self._seen.keys():
+                self._due_at[job] = now + UPDATE_INTERVAL_PER_HOST * len(self._seen[job])
+            return due

@@ -1,22 +1,25 @@
 """Cluster implementation on detached, named Ray actors.
 
-One thread per host long-polls for reports, and hosts are terminated in the background. Actor calls use keyword
+One coroutine per host long-polls for reports, and hosts are terminated in the background. Actor calls use keyword
 arguments only: Ray cannot load the class of an actor from another release, and then rejects positional arguments.
 """
 
+import asyncio
 import contextlib
 import re
 import threading
 import time
-from collections.abc import Callable, Container, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Container, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import ray
 import structlog
+from ray._private import auto_init_hook
 from ray.exceptions import (
     ActorDiedError,
     ActorUnavailableError,
@@ -28,6 +31,7 @@ from ray.exceptions import (
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.cluster.actors import RankHostActor, clear_host, has_processes
+from service.cluster.call_loop import CallLoop, await_result
 from service.cluster.device_poller import DevicePoller
 from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
@@ -40,8 +44,8 @@ from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.wire.features import decode_host_report
-from workers.common.wire.protocol import Command, decode, encode
-from workers.common.wire.reports import Batch, Refused
+from workers.common.wire.protocol import Command, Plan, decode, encode
+from workers.common.wire.reports import Batch, HostReport, Refused
 from workers.host.process import folder_of, mark_of
 
 REPORT_WAIT_SECONDS = 0.5
@@ -51,10 +55,12 @@ MAX_REPORTS_PER_SECOND = 256
 UNREACHABLE_SECONDS = 2.5
 """Additional wait after the long poll before a host counts as unreachable (not necessarily dead)."""
 UNRESPONSIVE_AFTER_CALLS = 3
-"""Consecutive missed calls before a host counts as unresponsive. Its rank is excluded if peers wait for it."""
+"""Consecutive timeouts before a host counts as unresponsive. Its rank is excluded if peers wait for it."""
 CALL_TIMEOUT_SECONDS = 10.0
 DRAIN_TIMEOUT_SECONDS = 3.0
 """Short, because draining blocks the reconcile loop. Records that arrive too late stay on their host."""
+MAX_INLINE_BYTES = 100_000
+"""Ray would copy a larger argument into its object store for each call."""
 NODES_POLL_SECONDS = 1.0
 NODES_STALE_SECONDS = 10.0
 FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
@@ -66,6 +72,8 @@ log = structlog.get_logger()
 
 def connect(address: str) -> None:
     """Connect to Ray as a driver. A node of the cluster must run on this machine."""
+    # Otherwise a background thread that calls Ray while this process exits would start a Ray of its own.
+    auto_init_hook.enable_auto_connect = False
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
 
 
@@ -80,25 +88,29 @@ class RayCluster:
     def __init__(self, scratch: Path) -> None:
         self._scratch = scratch
         self._observations = Observations()
+        self._actor_class: Any = ray.remote(RankHostActor)
+        """Created once, because Ray pickles, exports and caches each such class."""
         self._handles: dict[HostName, Any] = {}
         self._placements: dict[HostName, str] = {}
         """The node of each host that this controller launched, which may be lost before the host reports."""
         self._ending: set[HostName] = set()
-        self._commands_in_flight: set[tuple[HostName, bytes]] = set()
-        self._last_command: tuple[Command | None, bytes] = None, b""
-        """The latest command and its encoding. All hosts get the same plan, which lists all of them."""
+        self._recent_commands: dict[HostName, dict[bytes, float]] = {}
+        """The encoded commands that are not repeated to a host, and until when."""
+        self._last_command: tuple[Command | None, bytes, Any] = None, b"", b""
+        """The latest command, its encoding, and the argument for Ray. All hosts get the same plan, which lists them."""
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         # Separate, large pools: each attempt to terminate a host on an unresponsive node blocks for a minute.
-        self._command_pool = ThreadPoolExecutor(16, "tell")
+        self._death_pool = ThreadPoolExecutor(16, "death")
         self._termination_pool = ThreadPoolExecutor(64, "end")
         self._nodes_listed_at = 0.0
         self._devices = DevicePoller()
         self._releases = ReleasePoller()
         self._workers = WorkerRequests()
-        self._threads: list[threading.Thread] = []
+        self._calls = CallLoop()
         self._watch_once()
-        self._start(self._watch, "watch")
+        self._watcher = threading.Thread(target=self._watch, name="watch", daemon=True)
+        self._watcher.start()
 
     def capacity(self) -> Capacity:
         """See Cluster.capacity."""
@@ -122,25 +134,21 @@ class RayCluster:
             return
         work = msgspec.structs.replace(order.work, listen=self._addresses.get(order.node, "127.0.0.1"))
         wanted = order.resources.wanted()
-        handle = (
-            ray.remote(RankHostActor)
-            .options(
-                name=str(name),
-                namespace=NAMESPACE,
-                lifetime="detached",
-                get_if_exists=True,
-                max_restarts=0,
-                max_task_retries=0,
-                max_concurrency=16,
-                enable_task_events=False,
-                num_cpus=wanted.pop("CPU", 0),
-                num_gpus=wanted.pop("GPU", 0),
-                memory=wanted.pop("memory", None),
-                resources=wanted,
-                scheduling_strategy=NodeAffinitySchedulingStrategy(order.node, soft=False),
-            )
-            .remote(encode(work), order.node, str(self._scratch), order.earlier)
-        )
+        handle = self._actor_class.options(
+            name=str(name),
+            namespace=NAMESPACE,
+            lifetime="detached",
+            get_if_exists=True,
+            max_restarts=0,
+            max_task_retries=0,
+            max_concurrency=16,
+            enable_task_events=False,
+            num_cpus=wanted.pop("CPU", 0),
+            num_gpus=wanted.pop("GPU", 0),
+            memory=wanted.pop("memory", None),
+            resources=wanted,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(order.node, soft=False),
+        ).remote(encode(work), order.node, str(self._scratch), order.earlier)
         self._placements[name] = order.node
         self._adopt(name, handle)
 
@@ -155,14 +163,15 @@ class RayCluster:
 
     def send_command(self, name: HostName, command: Command) -> None:
         """See Cluster.send_command."""
-        with self._lock:
-            if command is not self._last_command[0]:
-                self._last_command = command, encode(command)
-            data = self._last_command[1]
-            if (name, data) in self._commands_in_flight:
-                return  # already in flight: a duplicate would only occupy another thread
-            self._commands_in_flight.add((name, data))
-        self._command_pool.submit(self._send_command, name, data)
+        if (handle := self._handles.get(name)) is None:
+            return
+        try:
+            data, argument = self._encode_once(command)
+            if self._admit_command(name, data):
+                call = handle.tell.remote(command=argument).future()
+                call.add_done_callback(partial(self._finish_command, name, data, is_plan=isinstance(command, Plan)))
+        except RayError as error:
+            log.warning("tell failed", host=str(name), error=repr(error))
 
     def strike(self, name: HostName, fault: str) -> str:
         """See Cluster.strike."""
@@ -207,19 +216,12 @@ class RayCluster:
     def close(self) -> None:
         """See Cluster.close."""
         self._is_closed.set()
-        # Shutting down Ray while a call is in flight crashes this process.
-        for thread in self._threads:
-            thread.join()
-        for pool in (self._command_pool, self._termination_pool):
+        # Shutting down Ray while another thread calls it crashes this process.
+        self._watcher.join()
+        self._calls.close()
+        for pool in (self._death_pool, self._termination_pool):
             pool.shutdown(wait=True, cancel_futures=True)
         ray.shutdown()
-
-    def _start(self, target: Callable[..., None], name: str, *args: Any) -> None:
-        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
-        with self._lock:
-            self._threads = [item for item in self._threads if item.is_alive()]
-            thread.start()
-            self._threads.append(thread)
 
     def _watch(self) -> None:
         while not self._is_closed.wait(NODES_POLL_SECONDS):
@@ -251,38 +253,53 @@ class RayCluster:
                 return
             self._handles[name] = handle
         self._observations.record(name, Starting())
-        self._start(self._listen, str(name), name, handle)
+        self._calls.start(self._listen(name, handle))
 
-    def _listen(self, name: HostName, handle: Any) -> None:
-        after = 0
-        missed = 0
-        while not self._is_closed.is_set():
-            wait = REPORT_WAIT_SECONDS if missed else choose_report_wait(self._observations.count(name.job))
+    async def _listen(self, name: HostName, handle: Any) -> None:
+        while True:
             try:
-                ref = handle.report.remote(after=after, wait=wait)
-                report = decode_host_report(ray.get(ref, timeout=wait + UNREACHABLE_SECONDS))
-            except (ActorUnavailableError, GetTimeoutError):
-                # The host need not be dead: its last report stays, marked as unreachable.
-                missed += 1
-                self._mark_unreachable(name, is_silent=missed >= UNRESPONSIVE_AFTER_CALLS)
-                if missed % UNRESPONSIVE_AFTER_CALLS == 0:
-                    self._check_rank_process(name)
-                self._is_closed.wait(REPORT_WAIT_SECONDS)
-            except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:
-                self._record_death(name, str(error), is_full=isinstance(error, OutOfMemoryError))
+                await self._poll_until_death(name, handle)
                 break
-            except Exception as error:  # noqa: BLE001 - if this thread ended, the host's death would go unnoticed
+            except Exception as error:  # noqa: BLE001 - if this coroutine ended, the host's death would go unnoticed
                 log.warning("report failed", host=str(name), error=repr(error))
-                self._is_closed.wait(REPORT_WAIT_SECONDS)
-            else:
+                await asyncio.sleep(REPORT_WAIT_SECONDS)
+        with self._lock:
+            self._handles.pop(name, None)
+            self._placements.pop(name, None)
+            self._recent_commands.pop(name, None)
+
+    async def _poll_until_death(self, name: HostName, handle: Any) -> None:
+        after = 0
+        try:
+            while True:
+                report = await self._fetch_report(name, handle, after)
                 if not after:
                     self._releases.note_host(report)
                 self._observations.record(name, Reporting(report), is_update=report.seq > after)
                 after = report.seq
-                missed = 0
-        with self._lock:
-            self._handles.pop(name, None)
-            self._placements.pop(name, None)
+        except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:
+            is_full = isinstance(error, OutOfMemoryError)
+            await asyncio.wrap_future(self._death_pool.submit(self._record_death, name, str(error), is_full=is_full))
+
+    async def _fetch_report(self, name: HostName, handle: Any, after: int) -> HostReport:
+        """Return a host's next report. While it is overdue, the last one stays, marked as unreachable."""
+        wait = choose_report_wait(self._observations.count(name.job))
+        call = handle.report.remote(after=after, wait=wait).future()
+        missed = 0
+        while True:
+            with contextlib.suppress(ActorUnavailableError, GetTimeoutError):
+                return decode_host_report(await await_result(call, wait + UNREACHABLE_SECONDS))
+            missed += 1
+            self._mark_unreachable(name, is_silent=missed >= UNRESPONSIVE_AFTER_CALLS)
+            is_abandoned = missed % UNRESPONSIVE_AFTER_CALLS == 0
+            if is_abandoned:
+                await self._check_rank_process(name)
+            await asyncio.sleep(REPORT_WAIT_SECONDS)
+            wait = REPORT_WAIT_SECONDS
+            # A late answer counts. If this process is overloaded, further calls would only delay all answers more.
+            has_failed = call.done() and isinstance(call.exception(), ActorUnavailableError)
+            if has_failed or is_abandoned:
+                call = handle.report.remote(after=after, wait=wait).future()
 
     def _record_death(self, name: HostName, why: str, *, is_full: bool = False) -> None:
         """Record a host's death, unless this controller terminated it and therefore has a more precise status."""
@@ -311,7 +328,7 @@ class RayCluster:
             case Starting(was_silent) if was_silent != is_silent:
                 self._observations.record(name, Starting(is_silent))
 
-    def _check_rank_process(self, name: HostName) -> None:
+    async def _check_rank_process(self, name: HostName) -> None:
         """Mark an unresponsive host as dead if its rank process is also gone, since no exit report will arrive."""
         observed = self._observations.get(name)
         if not isinstance(observed, Reporting) or observed.report.rank.pid == 0:
@@ -319,8 +336,8 @@ class RayCluster:
         place = NodeAffinitySchedulingStrategy(observed.report.node, soft=False)
         with contextlib.suppress(RayError):
             ref = has_processes.options(scheduling_strategy=place).remote(mark_of(name.job, name.number))
-            if not ray.get(ref, timeout=CALL_TIMEOUT_SECONDS):
-                self._record_death(name, Reason.of("rank_gone"))
+            if not await await_result(ref.future(), CALL_TIMEOUT_SECONDS):
+                await asyncio.wrap_future(self._death_pool.submit(self._record_death, name, Reason.of("rank_gone")))
 
     def _end(self, name: HostName, node: str) -> None:
         try:
@@ -351,20 +368,33 @@ class RayCluster:
                 return Dead(Reason.of("processes_unkillable"), False, False, is_away=True)
         return Dead("ended", False, True)
 
-    def _send_command(self, name: HostName, command: bytes) -> None:
-        handle = self._handles.get(name)
-        try:
-            if handle is None:
-                return
-            answer = ray.get(handle.tell.remote(command=command), timeout=CALL_TIMEOUT_SECONDS)
-        except RayError as error:
+    def _encode_once(self, command: Command) -> tuple[bytes, Any]:
+        """Return a command's encoding, and either that or a reference to it."""
+        last, data, argument = self._last_command
+        if command is not last and (encoded := encode(command)) != data:
+            data = encoded
+            argument = ray.put(data) if len(data) > MAX_INLINE_BYTES else data
+        self._last_command = command, data, argument
+        return data, argument
+
+    def _admit_command(self, name: HostName, data: bytes) -> bool:
+        """Return whether a command is due. The reconciler repeats it in each pass until a report shows its effect."""
+        now = time.monotonic()
+        with self._lock:
+            recent = {sent: until for sent, until in self._recent_commands.get(name, {}).items() if now < until}
+            self._recent_commands[name] = {data: now + CALL_TIMEOUT_SECONDS} | recent
+        return data not in recent
+
+    def _finish_command(self, name: HostName, data: bytes, call: Future[bytes | None], *, is_plan: bool) -> None:
+        """Allow a command's repetition, unless it is a plan that the host has accepted. Ray's thread calls this."""
+        if (error := call.exception()) is not None:
             log.warning("tell failed", host=str(name), error=repr(error))
-            return
-        finally:
-            with self._lock:
-                self._commands_in_flight.discard((name, command))
-        if answer is not None:
+        elif (answer := call.result()) is not None:
             log.warning("the host refused", host=str(name), why=decode(Refused, answer).why)
+        elif is_plan:
+            return
+        with self._lock:
+            self._recent_commands.get(name, {}).pop(data, None)
 
 
 def summarize_actor_error(text: str) -> str:
