@@ -42,6 +42,8 @@ from workers.common.messages.reason import Reason, in_ranks
 
 MAX_SILENCE = timedelta(seconds=0.3)
 """Grace period for a host to report on a rank that its peers have lost, before the rank is excluded."""
+MAX_SILENCE_PER_HOST = timedelta(milliseconds=3)
+"""A large job's grace period is longer. All its hosts report at once, and the controller takes 1 ms for each."""
 
 
 def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
@@ -256,7 +258,7 @@ def _can_retry_hang(draft: Draft) -> bool:
 def _wait_for_reports(draft: Draft) -> bool:
     """Start or continue the grace period for hosts to report a lost rank. Return False once it is over."""
     since = draft.live.symptom_at or draft.now
-    if not draft.awaits(since + MAX_SILENCE):
+    if not draft.awaits(since + max(MAX_SILENCE, MAX_SILENCE_PER_HOST * len(draft.hosts))):
         return False
     draft.generation = replace(draft.live, symptom_at=since)
     return True

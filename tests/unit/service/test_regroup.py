@@ -167,6 +167,16 @@ def test_peer_reports_exclude_unresponsive_but_not_parked_ranks() -> None:
     assert with_cause.generation.outcome == "RANK_CRASH"
 
 
+def test_a_large_job_waits_for_the_reports_that_the_controller_has_not_received_yet() -> None:
+    """Rank 1 is healthy and parked, but its report is queued behind those of the others."""
+    numbers = tuple(range(1, 513))
+    state = running(next_host=513, spec=spec(shards=512, ranks={"initial": 512, "max": 512}))
+    seen = {number: parked(number, 1) for number in numbers} | {2: report(2)}
+    waits = turn(state, live(hosts=numbers), tuple(map(host, numbers)), seen)
+    assert again(waits, seen, now=at(2)).next is None
+    assert again(waits, seen, now=at(3)).next.hosts == (1, *numbers[2:])
+
+
 def test_each_suspicion_gets_its_own_grace_period() -> None:
     """An earlier failure or storage error must not use up the grace period of the next failure."""
     seen = {1: parked(1, 1), 2: report(2), 3: parked(3, 0)}
