@@ -121,7 +121,7 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
 def _waits_for_disk(observed: HostSeen) -> bool:
     if not isinstance(observed, Reporting) or not observed.is_reachable or observed.report.exit is not None:
         return False
-    if names_disk(observed.report.rank.trouble):
+    if observed.report.rank.trouble and names_disk(observed.report.rank.trouble):
         return True
     standby = observed.report.standby
     return standby is not None and names_disk(standby.rank.trouble)

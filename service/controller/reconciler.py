@@ -54,6 +54,8 @@ from workers.common.storage.lineage import seal
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""
+RESYNC_INTERVAL_PER_HOST = timedelta(milliseconds=1)
+"""A large job has longer intervals, because a pass takes time for each host, and its hosts report less often."""
 ROUND = timedelta(seconds=0.01)
 """Time budget per iteration for periodic resyncs."""
 STARTUP_POLL_INTERVAL = timedelta(seconds=1)
@@ -307,8 +309,7 @@ class Reconciler:
         self._apply(required_effects(after.snapshot, seen, self._stores.jobs.term), after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
-        interval = RESYNC_INTERVALS.get(after.snapshot.job.phase)
-        self._queue.add_at(job, decision.requeue_time, None if interval is None else now + interval)
+        self._queue.add_at(job, decision.requeue_time, _choose_resync_time(after.snapshot, now))
         if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
@@ -386,6 +387,12 @@ class Reconciler:
             if (node := gone.get((name.job, name.number))) is not None:
                 log.warning("terminating an orphaned host", host=str(name))
                 self._cluster.end(name, node)
+
+
+def _choose_resync_time(snapshot: Snapshot, now: datetime) -> datetime | None:
+    """Return when a job is reconciled again if nothing changes, or None if its phase needs no resync."""
+    interval = RESYNC_INTERVALS.get(snapshot.job.phase)
+    return None if interval is None else now + max(interval, RESYNC_INTERVAL_PER_HOST * len(snapshot.hosts))
 
 
 def _is_progress_only(before: Snapshot, after: Snapshot) -> bool:

@@ -20,7 +20,7 @@ from service.control.state.observation import Node
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.cleanup import find_deleted_hosts
-from service.store.engine import autocommit, reading
+from service.store.engine import autocommit, insert_many, reading
 from service.store.last_events import TROUBLE_PARTS
 from service.store.lease import writing_as_leader
 from service.store.repository import lock_job_if_exists
@@ -165,12 +165,13 @@ class JobStore:
             ]
             for generation in written:
                 self._put_generation(connection, job, generation, old)
-            has_same_hosts = decision.hosts == old.hosts
-            if not has_same_hosts:
+            hosts = old.hosts
+            if decision.hosts != old.hosts:
                 _put_hosts(connection, job, decision.hosts, old.hosts)
                 # Snapshots omit the hosts that are gone, so each is recorded once.
                 gone = [host for host in decision.hosts if host.state is HostState.GONE]
                 record_host_usage(connection, decision.job, gone, now)
+                hosts = tuple(host for host in decision.hosts if host.state is not HostState.GONE)
             _add_events(connection, job, decision.job.generation, decision.events, now)
             if decision.job.phase.is_terminal:  # the job will not be reconciled again
                 connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
@@ -178,7 +179,7 @@ class JobStore:
                     enqueue_job_end(connection, decision.job, now)
             first = min((item.number for item in written), default=old.last + 1)
             unchanged = [item for item in before.generations if item.number < first]
-            return _load(connection, job, unchanged, old.hosts if has_same_hosts else None)
+            return _load(connection, job, unchanged, hosts)
 
     def _update_job(self, connection: Connection, before: Versioned, decision: Decision, now: datetime) -> None:
         table = t.jobs
@@ -218,7 +219,7 @@ class JobStore:
             connection.execute(outdated)
             if ranks:
                 rows = [{name: getattr(rank, name) for name in RankRow.__slots__} | {"job": job} for rank in ranks]
-                connection.execute(sa.insert(t.ranks), rows)
+                insert_many(connection, t.ranks, rows)
 
     def show_queue(self, rows: Sequence[QueueRow]) -> None:
         """Replace the queue's status rows."""
@@ -230,7 +231,7 @@ class JobStore:
 
     def drained(self, job: str, host: int) -> int:
         """Return the number of the last record taken from a host."""
-        with reading(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return connection.scalar(DRAINED, {"of": job, "host": host}) or 0
 
     def show_nodes(self, nodes: Sequence[Node], now: datetime, usage: Mapping[str, Usage] | None = None) -> None:

@@ -53,6 +53,7 @@ class Unknown:
 
 
 HostSeen = Reporting | Starting | Dead | Unknown
+UNKNOWN = Unknown()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +93,7 @@ class Seen:
 
     def host(self, number: int) -> HostSeen:
         """Return the last observation of a host."""
-        return self.hosts.get(number, Unknown())
+        return self.hosts.get(number, UNKNOWN)
 
     def report(self, number: int) -> HostReport | None:
         """Return a live host's last report, also if its rank has exited."""
