@@ -4,20 +4,14 @@ import ctypes
 import gc
 import math
 import sys
-import tempfile
-import threading
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import cycle, islice
-from pathlib import Path
 
 import psutil
 
-from benchmarks.control import Plane, kill
-from benchmarks.rehearsing.queries import maintain, measure_database, report_growth, report_reads
+from benchmarks.rehearsing.queries import maintain, measure_database, report_growth, report_page, report_reads
 from benchmarks.rehearsing.ray_calls import measure_ray_calls
 from benchmarks.rehearsing.simulated_cluster import NODE_NPUS
 from benchmarks.rehearsing.simulated_job import STEP, STEP_SECONDS, compute_loss
@@ -33,7 +27,10 @@ MAX_CORES = 0.5
 MAX_REGROUP_SECONDS = 2.0
 MAX_GROWTH_MB = 50
 """Python's allocator returns only whole arenas, so the resident memory varies by tens of megabytes."""
+MAX_OBJECTS_PER_STEP = 0.5
+"""Below one, so that any object that each step leaves behind misses it. Failures and caches add some."""
 LATENCY_RANKS = 512
+MAX_LATENCY_MS = 100
 OTHER_TEAMS = ("vision", "speech")
 REPLACEMENT_TIME = timedelta(minutes=30)
 BRANCH_STEPS = 60
@@ -51,6 +48,11 @@ class Size:
     """The simulated duration of a measurement of the steady state. Fair shares are recomputed once a minute."""
     overrides: tuple[str, ...] = ()
     """Changes to the guide's spec."""
+
+    @property
+    def name(self) -> str:
+        """The prefix of the run's rows and goals."""
+        return f"{self.ranks:,} ranks, {self.steps:,} steps"
 
 
 LONG = Size(256, 500_000, 30)
@@ -202,8 +204,8 @@ class Rehearsal:
         self.seconds = 0.0
         """The time from the job's first generation to its last step."""
 
-    def run(self) -> None:
-        """Run the job to its end."""
+    def run(self, inspect: Callable[[], None] = lambda: None) -> None:
+        """Run the job to its end. `inspect` is called shortly before, while the job has its ranks."""
         service = self.service
         size = self.size
         service.world.add_node(npus=0)
@@ -220,6 +222,7 @@ class Rehearsal:
         self.samples.append(take_sample(service, size))
         self.host_report = encode_host_report(service.world.describe(pick_host(service)))
         self.observed_hosts = len(service.cluster.observe(service.job))
+        inspect()
         fail_over(service)
         service.wait_for_ranks(size.ranks)
         while service.training.step < size.steps:
@@ -265,6 +268,15 @@ class Rehearsal:
         phases = [self.branch["phase"], *(service.request("GET", f"jobs/{each}")["phase"] for each in self.others)]
         count = phases.count("SUCCEEDED")
         yield "the branch and the other teams' jobs succeed", f"{count} of {len(phases)}", count == len(phases)
+        yield self._check_branch()
+
+    def _check_branch(self) -> tuple[str, str, bool]:
+        service = self.service
+        branch = self.branch["id"]
+        first = service.request("GET", f"jobs/{branch}/generations")["items"][0]["from_step"]
+        last = max(row["step"] for row in service.request("GET", f"jobs/{branch}/checkpoints")["items"])
+        is_right = first in service.training.saved and last == first + BRANCH_STEPS
+        return "the branch continues a checkpoint, and saves its last step", f"steps {first:,} to {last:,}", is_right
 
     def _check_metrics(self) -> tuple[str, str, bool]:
         steps = self.size.steps
@@ -297,8 +309,7 @@ class Rehearsal:
 def report_rehearsal(report: Report, rehearsal: Rehearsal) -> None:
     """Report the controller's figures and the job's final state."""
     service = rehearsal.service
-    size = rehearsal.size
-    name = f"{size.ranks:,} ranks, {size.steps:,} steps"
+    name = rehearsal.size.name
     for sample in rehearsal.samples:
         figures = f"{sample.cores:.3f} cores, {sample.megabytes:.0f} MB, {sample.objects:,} objects"
         report.row(LEVEL, f"{name}: steady state at step {sample.step:,}", figures)
@@ -309,30 +320,32 @@ def report_rehearsal(report: Report, rehearsal: Rehearsal) -> None:
     report.goal(
         f"{name}: a regroup takes at most {MAX_REGROUP_SECONDS:g} s of CPU", seconds, seconds <= MAX_REGROUP_SECONDS
     )
-    early, late = rehearsal.samples
-    growth = late.megabytes - early.megabytes
-    report.goal(f"{name}: memory grows by at most {MAX_GROWTH_MB} MB", growth, growth <= MAX_GROWTH_MB)
     for text, found, is_right in rehearsal.check_final_state():
         report.goal(f"{name}: {text}", found, is_right)
 
 
-def measure_latency(report: Report, kills: int = 8) -> None:
-    """Measure the latency from a rank failure in a large job to the commit of its next generation."""
-    with tempfile.TemporaryDirectory(prefix="muster-latency-") as folder, ThreadPoolExecutor(1) as pool:
-        plane = Plane(Path(folder), 1, LATENCY_RANKS)
-        is_over = threading.Event()
-        plane.start()
-        loop = pool.submit(plane.run, is_over)
-        waits = []
-        try:
-            for _ in range(kills):
-                time.sleep(1.5)
-                waits.append(kill(plane, plane.names[0]))
-        finally:
-            is_over.set()
-        loop.result()
-    text = f"{LATENCY_RANKS} ranks: controller decision latency at most 100 ms"
-    report.goal(text, 1000 * median(waits), median(waits) <= 0.1)
+def report_memory(report: Report, early: Sample, late: Sample) -> None:
+    """Report the growth of the memory between two samples."""
+    name = f"controller and API, steps {early.step:,} to {late.step:,}"
+    growth = late.megabytes - early.megabytes
+    report.goal(f"{name}: memory grows by at most {MAX_GROWTH_MB} MB", growth, growth <= MAX_GROWTH_MB)
+    objects = (late.objects - early.objects) / (late.step - early.step)
+    report.goal(
+        f"{name}: at most {MAX_OBJECTS_PER_STEP} new objects per step", objects, objects <= MAX_OBJECTS_PER_STEP
+    )
+
+
+def measure_latency(report: Report, url: str, ranks: int = LATENCY_RANKS, kills: int = 5) -> None:
+    """Measure the controller's CPU time from the report of a rank's exit until it sends the next plan."""
+    waits = []
+    with simulating(url) as service:
+        service.start_job(ranks, LONG.steps)
+        for _ in range(kills):
+            kill_rank(service)
+            waits.append(1000 * service.measure_decision())
+            service.wait_for_ranks(ranks)
+    text = f"{ranks} ranks: controller decision latency at most {MAX_LATENCY_MS} ms of CPU"
+    report.goal(text, median(waits), median(waits) <= MAX_LATENCY_MS)
 
 
 def report_ray_calls(report: Report, rehearsal: Rehearsal) -> None:
@@ -343,12 +356,16 @@ def report_ray_calls(report: Report, rehearsal: Rehearsal) -> None:
     costs = measure_ray_calls(rehearsal.host_report, plan)
     name = f"{len(plan.members):,} ranks"
     report.row(LEVEL, f"{name}: Ray's calls in the steady state, cores", costs.cores)
-    report.row(LEVEL, f"{name}: Ray's calls to send a plan, CPU seconds", costs.regroup_seconds)
+    report.row(LEVEL, f"{name}: Ray's calls for an update from each host, CPU seconds", costs.update_seconds)
+    report.row(LEVEL, f"{name}: Ray's calls to send a plan, CPU seconds", costs.plan_seconds)
     cores = costs.cores + max(sample.cores for sample in rehearsal.samples)
     report.goal(f"{name}: controller with Ray's calls at most {MAX_CORES} cores", cores, cores <= MAX_CORES)
-    seconds = costs.regroup_seconds + max(service.regroups)
-    text = f"{name}: a regroup with Ray's calls takes at most {MAX_REGROUP_SECONDS:g} s of CPU"
+    seconds = max(service.regroups) + costs.plan_seconds
+    text = f"{name}: planning a regroup and sending the plan take at most {MAX_REGROUP_SECONDS:g} s of CPU"
     report.goal(text, seconds, seconds <= MAX_REGROUP_SECONDS)
+    report.row(
+        LEVEL, f"{name}: that and each host's report of the failure, CPU seconds", seconds + costs.update_seconds
+    )
 
 
 def rehearse(report: Report, url: str, size: Size) -> Rehearsal:
@@ -356,18 +373,18 @@ def rehearse(report: Report, url: str, size: Size) -> Rehearsal:
     with simulating(url) as service:
         rehearsal = Rehearsal(service, size)
         empty = measure_database(service.engines)
-        rehearsal.run()
+        rehearsal.run(lambda: report_page(report, size.name, service.bench, service.job))
         report_rehearsal(report, rehearsal)
         if size == LONG:
+            report_memory(report, *rehearsal.samples)
             report_growth(report, measure_database(service.engines) - empty, size.steps)
             report_reads(report, service.bench.operator, service.job, service.job)
     return rehearsal
 
 
 def measure(report: Report) -> None:
-    """Rehearse the long job, and a short one on more ranks."""
+    """Rehearse a short job on many ranks, and then the long job."""
     with running() as server:
+        measure_latency(report, server.fresh())
+        report_ray_calls(report, rehearse(report, server.fresh(), WIDE))
         rehearse(report, server.fresh(), LONG)
-        wide = rehearse(report, server.fresh(), WIDE)
-    report_ray_calls(report, wide)
-    measure_latency(report)

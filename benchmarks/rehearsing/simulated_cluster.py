@@ -212,10 +212,12 @@ class WireCluster(FakeCluster):
         super().__init__(world)
         self._simulated = world
         self._meter = meter
-        self._observations = Observations()
+        self._observations = Observations(lambda: world.now.timestamp())
         self._polls: dict[HostName, tuple[int, datetime]] = {}
         """The sequence number of each host's last report, and the end of its long poll."""
         self.newest_plan: Plan | None = None
+        self.planned_at = 0.0
+        """The thread's CPU time when that plan was first sent."""
         self.polls_all_hosts = False
         """Whether hosts without records also send routine reports, as they really do. That slows the simulation."""
 
@@ -269,6 +271,7 @@ class WireCluster(FakeCluster):
     def send_command(self, name: HostName, command: Command) -> None:
         """See Cluster.send_command."""
         host = self._simulated.hosts[name]
+        began = time.thread_time()
         with self._meter.excluding():
             if command is not self.newest_plan:
                 super().send_command(name, command)
@@ -276,8 +279,9 @@ class WireCluster(FakeCluster):
                 host.plan = self.newest_plan
                 host.term = command.term
                 host.seq += 1
-        if isinstance(command, Plan) and command.job in self._simulated.trainings:
+        if isinstance(command, Plan) and command.job in self._simulated.trainings and command is not self.newest_plan:
             self.newest_plan = command
+            self.planned_at = began
 
     def drain(self, name: HostName, after: int) -> Batch | None:
         """See Cluster.drain."""

@@ -1,5 +1,6 @@
 """The real controller, databases and API in one process, on the clock of a simulated cluster."""
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -44,7 +45,8 @@ class SimulatedService:
         self.rank_seconds = 0.0
         """The total lifetime of the job's hosts."""
         self.regroups: list[float] = []
-        """The controller's CPU seconds in each tick in which it planned a regroup of the job."""
+        """The controller's CPU seconds for each regroup of the job, from the first report of a loss to the plan."""
+        self._regroup_began = 0.0
         self.longest_pass = 0.0
         self.is_leading = False
         self.start_controller()
@@ -97,16 +99,18 @@ class SimulatedService:
         self.bench.now = self.world.now
         self.world.advance()
         self._insert_skipped_checkpoints()
-        began = self.meter.seconds
         last_plan = self.cluster.newest_plan
         for _ in range(MAX_PASSES_PER_TICK if self.is_leading else 0):
             self._run_pass()
             if self.reconciler.pause(REQUEST_POLL_INTERVAL):
                 break
         plan = self.cluster.newest_plan
-        is_regroup = plan is not None and plan is not last_plan and plan.restore is None
-        if is_regroup:
-            self.regroups.append(self.meter.seconds - began)
+        is_planned = plan is not last_plan
+        if is_planned and plan is not None and plan.restore is None:
+            self.regroups.append(self.meter.seconds - self._regroup_began)
+        has_lost_peers = any(self.world.hosts[name].rank.lost for name in self.list_hosts())
+        if is_planned or not has_lost_peers:
+            self._regroup_began = self.meter.seconds
 
     def _run_pass(self) -> None:
         woken = self.cluster.listen()
@@ -114,6 +118,15 @@ class SimulatedService:
         with self.meter.counting():
             self.reconciler.run_once(woken)
         self.longest_pass = max(self.longest_pass, self.meter.seconds - began)
+
+    def measure_decision(self) -> float:
+        """Return the CPU seconds until the plan for a failure that no peer has noticed yet."""
+        self.world.now += SECOND
+        woken = self.cluster.listen()
+        began = time.thread_time()
+        self.reconciler.run_once(woken)
+        assert self.cluster.planned_at > began, "one pass plans the next generation"
+        return self.cluster.planned_at - began
 
     def _insert_skipped_checkpoints(self) -> None:
         for job, training in self.world.trainings.items():
