@@ -25,7 +25,9 @@ other's exit. A heartbeat is what HCCL adds each second.
 second phase and a branch. A shorter job has 1,024 ranks. The cluster and the ranks are simulated. Their reports,
 records and manifests have the real sizes, and each tensor has one element. Most steps pass in jumps, in which one rank
 reports them instead of 16, and periodic checkpoints are entered as already deleted. The steady state is measured at
-the real rates, early and late. Ray's calls are measured separately, with a few actors that answer for 1,024 hosts.
+the real rates, early and late. Ray's calls are measured separately, with two actors that answer for 1,024 hosts. That
+omits the hosts' separate connections, and Ray's lists of 128 nodes and of the hosts. The controller's CPU time omits
+PostgreSQL's.
 `muster diff` compares the long job with itself. Each job's page is timed in headless Chromium on the same machine,
 from the navigation until its charts, ranks, events and log are drawn, without its periodic refreshes.
 """
