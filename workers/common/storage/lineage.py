@@ -209,14 +209,14 @@ def _read_beginning(storage: Storage, job: str, number: int) -> Entry | None:
     """Return a small entry after one request, or a large one's summary. None if only a whole read can tell."""
     name = key(job, number)
     try:
-        if (prefix := storage.read_prefix(name, SUMMARY_READ_BYTES)) is None:
+        if not (prefix := storage.read_prefix(name, SUMMARY_READ_BYTES)):  # a store may refuse a range beyond the end
             return None
         if len(prefix) < SUMMARY_READ_BYTES:
             return _parse_entry(job, number, prefix)
         entry = _parse_entry(job, number, _read_until_pieces(storage, name, prefix))
     except StorageUnavailable:
         raise
-    except StorageError:  # it may have been deleted meanwhile
+    except StorageError:  # it may have been deleted meanwhile, or the store ignores such a range
         return None
     return entry if _is_own_checkpoint(entry, job) else None
 
