@@ -128,7 +128,7 @@ def add_points(connection: Connection, job: str, rows: Rows) -> Values:
     _lock_points(connection, job)
     names, first, last = _find_span(rows)
     parameters = bind_steps(job, names, first, last) | {"first_block": first // STEPS_PER_BLOCK - 1}
-    existing = connection.execute(_SELECT_BLOCKS, parameters).all()
+    existing: Sequence[Any] = connection.execute(_SELECT_BLOCKS, parameters).all()
     if any(end >= first for _, _, end, _ in existing):  # some may be packed, or another writer has just stored them
         stored |= {(row["name"], row["step"]): row["value"] for row in read_points(connection, job, names, first, last)}
         rows = _drop_stored(rows, stored)

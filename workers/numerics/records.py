@@ -103,7 +103,8 @@ class StepRecords:
     def pack_mean_losses(self) -> bytes:
         """Return each micro-batch's mean loss in float32, or its loss sum if it has no weight."""
         with np.errstate(all="ignore"):  # a loss that is too large becomes infinity
-            return (self._rows[:, LOSS] / np.where(self.weights, self.weights, 1)).astype(np.float32).tobytes()
+            means: Rows = self._rows[:, LOSS] / np.where(self.weights, self.weights, 1)
+            return means.astype(np.float32).tobytes()
 
     def pack_sample_ids(self) -> bytes:
         """Return the same as `pack_sample_ids` in state.py, for the ledger."""
