@@ -12,6 +12,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
+from ray._private import auto_init_hook
 from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError
 
 from service.cluster import ray_cluster
@@ -237,3 +238,13 @@ def test_a_large_jobs_updates_are_combined_without_delaying_other_jobs() -> None
     assert update_at(0.001, "large", "small") == {"small"}
     assert update_at(0.3) == {"large"}
     assert update_at(1) == set()
+
+
+def test_a_call_after_the_shutdown_starts_no_ray(monkeypatch) -> None:
+    init = MagicMock()
+    monkeypatch.setattr("ray.init", init)
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+    monkeypatch.setattr(auto_init_hook, "enable_auto_connect", True)
+    ray_cluster.connect("127.0.0.1:1")
+    auto_init_hook.auto_init_ray()  # each of Ray's public functions begins with this
+    assert [call.kwargs.get("address") for call in init.call_args_list] == ["127.0.0.1:1"]
