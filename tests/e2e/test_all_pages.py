@@ -292,15 +292,18 @@ def test_the_deletion_of_a_parent_is_announced_and_its_branch_says_that_curves_a
     parent = submit(site.bench, name="deleted-trunk")
     site.bench.save(parent)
     branch = end(site.bench, submit(site.bench, name="orphan", start_from={"job": parent}))
+    end(site.bench, parent)  # before the browser caches its status, because this keeps the ETag
     page = visitor.open(f"/jobs/{branch}")
     expect(page.locator("#relatives a")).to_have_text("deleted-trunk")
     expect(page.locator("#missing-ancestor")).to_be_hidden()
-    visitor.open(f"/jobs/{end(site.bench, parent)}")
+    visitor.open(f"/jobs/{parent}")
     page.locator(".menu summary").click()
     page.locator(".menu .danger").click()
     expect(page.locator("#ask-text")).to_contain_text("orphan")
     page.locator("#ask [value=yes]").click()
     page.wait_for_url(f"{site.url}/")
+    # The parent's page may still have polled its job, as any open page of a deleted job does.
+    visitor.errors = [error for error in visitor.errors if not re.search(rf"404 .*/v1/jobs/{parent}\b", error)]
     visitor.open(f"/jobs/{branch}")
     expect(page.locator("#missing-ancestor")).to_contain_text(parent)
     check_page(page, "job-deleted-parent")
