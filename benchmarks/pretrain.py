@@ -26,9 +26,8 @@ interpreter. Real ranks then train a linear model. The paced rank takes 164,000 
 whenever it is in the data loader and does not run. The loader's CPU time has its own row.
 
 **Tokenization.** The baseline is the library's fastest call, `encode_batch_fast`, on one core, with SmolLM2's tokenizer
-and texts that are already in memory. Its cache of words has the default size, and is filled beforehand; a job's is
-twice as large. A job also parses JSON, and writes and checksums its output. Its time runs from the moment that its
-ranks run until its recorded success. Their startup has its own row, and is in neither ratio.
+and texts that are already in memory. A job also parses JSON, and writes and checksums its output. Its time runs from
+the moment that its ranks run until its recorded success. Their startup has its own row, and is in neither ratio.
 
 **Stability** runs only with `--only`. A 12-layer Qwen3 of width 64 trains for 120 steps of 512 tokens of prose and
 code, with depth-scaled initialization, with a z-loss of 1e-4, and with neither. An option should be on by default if it

@@ -24,10 +24,6 @@ SEGMENT_CHARACTERS = 1 << 16
 """Long text is tokenized in segments, because an encoding needs about 100 times the memory of its text."""
 SEGMENT_ENDS = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?= \S)", re.DOTALL))
 """Positions that byte-level pre-tokenizers never merge across, in order of preference."""
-CACHE_WORDS = 20_000
-"""Twice the library's default. A larger cache of words was no faster."""
-CACHE_CHARACTERS = 1 << 20
-"""The text after which that cache is emptied."""
 
 
 def list_tokenizer_files(folder: Path) -> list[Path]:
@@ -90,8 +86,6 @@ class Tokenizer:
         self._backend.post_processor = None  # it would add a second BOS, and trim whitespace from the offsets
         # Computing offsets takes up to two thirds of the time. Releases before 0.20 cannot skip it.
         self._encode_batch = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
-        self._cache_age = 0
-        """The characters that `encode_batch` has tokenized since the cache of words was emptied."""
 
     def _hide_special_pieces(self, library: Any) -> None:
         """Make a Unigram model's special tokens unmatchable, as SentencePiece's control symbols are.
@@ -135,18 +129,7 @@ class Tokenizer:
 
     def encode_batch(self, texts: list[str]) -> list[list[int]]:
         """Tokenize whole texts, without BOS and EOS."""
-        if self._cache_age >= CACHE_CHARACTERS:
-            self._renew_cache()
-        self._cache_age += sum(map(len, texts))
         return [encoding.ids for encoding in self._encode_batch(texts)]
-
-    def _renew_cache(self) -> None:
-        """Empty the model's cache of words. It never evicts, so the first language of a corpus would keep it full."""
-        self._cache_age = 0
-        model = self._backend.model
-        if hasattr(model, "_clear_cache"):  # only BPE and Unigram have a cache
-            model._clear_cache()  # noqa: SLF001 - the library has no public form
-            model._resize_cache(CACHE_WORDS)  # noqa: SLF001
 
     def encode_text(
         self, chunks: Iterable[str], pool: OrderedPool | None = None, end_token: int | None = None

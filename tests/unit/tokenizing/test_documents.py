@@ -7,11 +7,9 @@ import json
 import lzma
 import os
 import tracemalloc
-from unittest.mock import Mock
 
 import pyarrow.parquet
 import pytest
-from tokenizers.models import BPE
 
 from tests.messages import pattern
 from tests.unit.tokenizing import fixtures
@@ -115,16 +113,6 @@ def test_long_documents_are_streamed_without_changing_their_tokens(tmp_path, cre
     long = "\n".join(TEXTS)
     create_job({"a.jsonl": format_lines(["a", long, "b"]), "b.txt": long * 3}).run()
     assert read_documents(tmp_path / "out") == encode(["a", long, "b", long * 3])
-
-
-def test_the_cache_of_words_follows_the_text(create_job, encode, monkeypatch, tmp_path):
-    monkeypatch.setattr("workers.text.tokenizer.CACHE_CHARACTERS", sum(map(len, TEXTS)))
-    monkeypatch.setattr("workers.tokens.tokenizing.encoding.BATCH_CHARACTERS", 1)
-    clear = Mock(side_effect=BPE._clear_cache)
-    monkeypatch.setattr(BPE, "_clear_cache", lambda model: clear(model))
-    create_job({"a.jsonl": format_lines([*TEXTS * 3, "a"])}).run()
-    assert clear.call_count == 3
-    assert read_documents(tmp_path / "out") == encode([*TEXTS * 3, "a"])
 
 
 @pytest.mark.parametrize("name", ["a.txt.gz", "a.jsonl.gz"])
