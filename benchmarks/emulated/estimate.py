@@ -4,17 +4,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from service.planning.assumptions import EFFICIENCIES, HOST_BYTES_PER_SECOND, LAUNCH_SECONDS, LINK_BYTES_PER_SECOND
+from service.planning.devices import devices
 from tests.cann.calls import Call
 from tests.cann.traces import RESOURCES, Event, Trace
-from workers.common.wire import devices
 
-PEAK_FLOPS = devices.PEAK_FLOPS["Ascend910B2"]
+PEAK_FLOPS = devices()["910B"].flops
 """In bf16."""
 FP32_SLOWDOWN = 4
-MEMORY_BYTES_PER_SECOND = 1.6e12
-HOST_BYTES_PER_SECOND = 20e9
-LINK_BYTES_PER_SECOND = 28e9
-"""Between two devices of a node, in each direction."""
+MEMORY_BYTES_PER_SECOND = devices()["910B"].bandwidth
 LINK_LATENCY_SECONDS = 20e-6
 MIN_KERNEL_SECONDS = 5e-6
 LAUNCHES_PER_OPERATION = 3
@@ -30,8 +28,8 @@ class Assumptions:
     efficiency: float
 
 
-PESSIMISTIC = Assumptions(40e-6, 0.5)
-OPTIMISTIC = Assumptions(20e-6, 0.7)
+PESSIMISTIC = Assumptions(max(LAUNCH_SECONDS), min(EFFICIENCIES))
+OPTIMISTIC = Assumptions(min(LAUNCH_SECONDS), max(EFFICIENCIES))
 
 
 @dataclass(eq=False)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from math import ceil, inf
 from typing import Final
 
+from service.planning.assumptions import HOST_BYTES_PER_SECOND, LINK_BYTES_PER_SECOND
+
 ELEMENT_BYTES: Final = 4
 """Gradients, partial sums and activations are exchanged in fp32."""
 LATENCY: Final = 1e-4
@@ -19,7 +21,7 @@ MESH_LINKS: Final = 7
 class HostPath:
     """Bandwidths on the path through the host, in bytes/s."""
 
-    pcie: float = 20e9
+    pcie: float = HOST_BYTES_PER_SECOND
     """Between a device and its host, in each direction."""
     copy: float = 8e9
     """A copy within host memory, into the buffer that other ranks read."""
@@ -82,7 +84,7 @@ class HcclPath(HostPath):
 
     pcie: float = inf
     copy: float = inf
-    reduce: float = 0.75 * 28e9
+    reduce: float = 0.75 * LINK_BYTES_PER_SECOND
     """The usable share of one link."""
     network: float = 8 * 12.5e9
     """Each of a node's eight devices has its own interface."""

@@ -1,0 +1,16 @@
+"""The assumed speeds of an Ascend 910B2 server, which the planner and the estimates of `benchmarks.npu` share.
+
+None was measured on hardware. `muster doctor --device npu` reports its measurements beside them. The peak FLOP/s and
+the memory bandwidth are the `910B` entry of devices.json. Each range is (lowest, highest).
+"""
+
+from typing import Final
+
+HOST_BYTES_PER_SECOND: Final = 20e9
+"""Between a device and its host, in each direction."""
+LINK_BYTES_PER_SECOND: Final = 28e9
+"""Between two devices of a node, in each direction."""
+EFFICIENCIES: Final = 0.5, 0.7
+"""The share of the peak rates that kernels and links reach."""
+LAUNCH_SECONDS: Final = 20e-6, 40e-6
+"""The host's time for one launch of a bare operator, or for one wait."""
