@@ -10,9 +10,15 @@ from tests.cann.settings import read_settings
 FLOCK = struct.Struct("hhqqi4x")
 RULE = f"+{'=' * 27}+{'=' * 15}+{'=' * 52}+"
 HEADER = """\
-| npu-smi 24.1.0                   Version: 24.1.0                                               |
+| npu-smi 24.1.0                   Version: 24.1.0.emulator                                      |
 | NPU   Name                | Health        | Power(W)    Temp(C)           Hugepages-Usage(page)|
 | Chip                      | Bus-Id        | AICore(%)   Memory-Usage(MB)  HBM-Usage(MB)        |"""
+BOARD = """\
+        NPU ID                         : {}
+        Serial Number                  : 102400000001
+        Software Version               : 24.1.0.emulator
+        Firmware Version               : 7.5.0.1.emulator"""
+"""Part of `npu-smi info -t board -i ID`. The word in the versions tells `muster doctor` that this is not hardware."""
 PROCESS_HEADER = "| NPU     Chip              | Process id    | Process name             | Process memory(MB)      |"
 
 
@@ -47,6 +53,10 @@ def describe_node(folder):
 
 
 if __name__ == "__main__":
-    if sys.argv[2:] != ["info"]:
-        sys.exit(f"npu-smi {' '.join(sys.argv[2:])} is not emulated")
-    print(describe_node(Path(sys.argv[1])))  # noqa: T201
+    match sys.argv[2:]:
+        case ["info"]:
+            print(describe_node(Path(sys.argv[1])))  # noqa: T201
+        case ["info", "-t", "board", "-i", card]:
+            print(BOARD.format(card))  # noqa: T201
+        case arguments:
+            sys.exit(f"npu-smi {' '.join(arguments)} is not emulated")

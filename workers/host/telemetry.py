@@ -113,6 +113,13 @@ def locate_devices(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> l
     return [DeviceAddress(int(index), _find_bus_id(bus_id), uuid) for index, uuid, bus_id in rows]
 
 
+def read_npu_firmware(timeout: float = TOOL_TIMEOUT_SECONDS) -> str:
+    """Return the distinct firmware versions of the NPUs, joined with `+`. The rest of the output has serial numbers."""
+    cards = {card[0].split()[0] for card, _ in _split_npu_rows(_read_tool(TOOLS["npu"][0], timeout))}
+    boards = "\n".join(_read_tool(("npu-smi", "info", "-t", "board", "-i", card), timeout) for card in sorted(cards))
+    return "+".join(sorted(set(re.findall(r"Firmware Version *: *(\S+)", boards)))) or "unknown"
+
+
 def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
     """Return the result of `read_devices` for the controller, with the NPUs' HCCL state."""
     devices = read_devices(kinds)
