@@ -24,13 +24,14 @@ from workers.common.errors import WorkerError
 from workers.common.local_spec import assign_device
 from workers.common.mindspore_versions import describe_untested
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, is_simulated, read_cann_version
+from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import find_users, list_device_files, list_visible
 from workers.host.environment import environment
 from workers.host.hccl import identify_machine
 from workers.host.interpreters import interpreter
 from workers.host.team_server import run_as_team
-from workers.host.telemetry import read_devices, resolve_device_ids
+from workers.host.telemetry import read_devices, read_npu_firmware, resolve_device_ids
 from workers.isolation.config import read_node_isolation
 
 MAX_IDLE_GPU_BYTES = 1 << 30
@@ -51,6 +52,7 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
     `asked` is a job spec's `python`. An environment is built in the temporary directory, which the caller removes.
     """
     found: dict[str, Any] = {"python": "", "statuses": [], "warnings": [], "no_collectives": ""}
+    found["cpu"] = cpu_model(numeric_cpu())
     try:
         python = interpreter(asked, Path.cwd(), Path(os.environ["TMPDIR"]))
     except (OSError, WorkerError) as error:
@@ -65,6 +67,7 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
         return found | {"devices": {str(core): "" for core in sorted(os.sched_getaffinity(0))}}
     if kind == "npu" and not is_simulated(os.environ):
         found |= {"no_collectives": explain_missing_hccl(), "machine": identify_machine(os.environ)}
+        found["firmware"] = read_npu_firmware()
     statuses = read_devices([kind])
     return found | {"statuses": msgspec.to_builtins(statuses), "devices": find_obstacles(kind, statuses, os.environ)}
 
@@ -144,6 +147,8 @@ def main() -> None:
         exec_check("cpu", python, "internals.selftest")
     if step == "operators":
         exec_check(cast(DeviceKind, device), python, "checks.determinism", device, *operators)
+    if step == "speed":
+        exec_check(cast(DeviceKind, device), python, "checks.speed", *operators)
     if step == "team":
         sys.exit(check_as_team(cast(DeviceKind, device), python, operators))
     json.dump(take_inventory(cast(DeviceKind, device), python), sys.stdout)
