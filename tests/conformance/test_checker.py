@@ -42,3 +42,20 @@ def test_a_regroup_does_not_wait_while_the_reference_runs(tmp_path, monkeypatch)
     regrouped.set()
     check.conclude(lambda: None)
     assert waited_in_vain == [False]
+
+
+def test_no_further_gradients_are_needed_once_the_layout_has_a_verdict(tmp_path, monkeypatch):
+    work = work_of(validate(read_spec(CODE) | {"conformance": "on"}), CODE, 0, str(tmp_path))
+    storage = FolderStorage(tmp_path)
+    monkeypatch.setattr(checker, "LOOKUP_SECONDS", 60)
+    monkeypatch.setattr(checker, "Recorder", lambda *arguments, **options: SimpleNamespace(needs_all_gradients=True))
+    step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(mesh_position=0, layout=Layout(optimizer=2))))
+
+    def needs_all_gradients():
+        check = checker.Checker(work, None, storage, lambda text: None)
+        check.enter(step, 1, range(1), is_restart=False)
+        return check.needs_all_gradients
+
+    assert needs_all_gradients()
+    recordings.put_verdict(storage, work.job, recordings.skip(recordings.name_layout(Layout()), "a test"))
+    assert not needs_all_gradients()

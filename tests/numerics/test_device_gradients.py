@@ -14,6 +14,7 @@ from tests.fork_servers import SERVERS
 from tests.numerics.runs import train
 from tests.numerics.test_export import export
 from workers.common.local_spec import read_spec
+from workers.common.messages.reason import kinds_in
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
@@ -115,7 +116,8 @@ def test_all_paths_give_one_result_and_the_direct_one_keeps_the_gradients_on_the
         (Layout(optimizer=3), None, {}),
         (Layout(stages=3), None, {}),
     ]
-    found = compare_with_one_rank(tmp_path, 3, generations, params=SGD)
+    # The node turns the conformance check off, so a sharded optimizer must not send further gradients for it.
+    found = compare_with_one_rank(tmp_path, 3, generations, params=SGD, conformance="auto")
     compare_with_cpu(tmp_path, found.norms)
     assert max(found.alone[step] for step in range(2, 13)) < 0.1
     assert min(found.copied[step] for step in (1, 4, 7)) > 1.9
@@ -163,4 +165,5 @@ def test_bf16_gradients_are_sent_in_16_bits_in_graph_mode(tmp_path):
 @pytest.mark.endurance
 def test_the_conformance_check_gets_all_gradients_of_a_sharded_optimizer(tmp_path):
     ranks = run_generations(tmp_path, 2, [(Layout(optimizer=2), None, {})], conformance="on")
-    assert [verdict.outcome for verdict in ranks[0].report.result.conformance] == ["passed"]
+    [verdict] = ranks[0].report.result.conformance
+    assert (verdict.outcome, "conformance_updates_agree" in kinds_in(verdict.reason)) == ("passed", True), verdict.text

@@ -89,6 +89,11 @@ class Checker:
             self._recorder = Recorder(engine, self._inventory, spare, is_graph=self._work.execution == "graph")
             self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation)
 
+    @property
+    def needs_all_gradients(self) -> bool:
+        """Whether this generation's first updates are recorded with the gradients that other ranks apply."""
+        return self._recorder is not None and self._recorder.needs_all_gradients
+
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
         """Record the step that is computed within the context, if due. Raises ProgramError after a mismatch."""

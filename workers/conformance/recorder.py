@@ -144,6 +144,11 @@ class Recorder(ExecutorWrapper):
             return True
         return self._has_all_steps and self._updates.is_complete
 
+    @property
+    def needs_all_gradients(self) -> bool:
+        """See Checker.needs_all_gradients."""
+        return self._updates.fits_all_gradients
+
     def finish(self) -> RankRecording:
         """Stop recording, and return the records of the completed steps."""
         updates = self._updates
@@ -254,7 +259,8 @@ class UpdateRecorder:
         self._indices = indices
         self._file = file
         self._spare_bytes = spare_bytes
-        self._update_bytes = sum(item.nbytes for item in self._model.gradients.values())
+        self._update_bytes = sum(4 * item.size for item in self._model.weights)
+        self.fits_all_gradients = self._update_bytes <= spare_bytes
         self._attachment = ExitStack()
         self._next_step: int | None = None
         self.records: list[OptimizerUpdate] = []

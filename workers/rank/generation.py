@@ -65,9 +65,14 @@ class Generation:
         engine = rank_state.engine
         if rank_state.work.precision.is_one_bit or not self._agree_on_device_gradients():
             return self.reduce
-        # The conformance check records all gradients of a generation's first updates on one rank.
-        complete_steps = 0 if rank_state.work.conformance == "off" else RECORDED_STEPS[-1] + 1
+        complete_steps = RECORDED_STEPS[-1] + 1 if self._agree_on_recorded_gradients() else 0
         return DeviceReduce(engine.model, self.plan, self.transport, self.reduce, engine.allocator, complete_steps)
+
+    def _agree_on_recorded_gradients(self) -> bool:
+        """Return whether a member records gradients for the conformance check that ZeRO-1 would not send to it."""
+        if self.plan.layout.optimizer == 1 or self.rank_state.work.conformance == "off":
+            return False
+        return any(self.all_gather(self.rank_state.conformance.needs_all_gradients, bool))
 
     def _agree_on_device_gradients(self) -> bool:
         """Return whether all members keep gradients on their devices. Unless relaxed, their probes have shown it."""
