@@ -2,12 +2,11 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -18,6 +17,7 @@ from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
 from workers.compute.engine.evaluation import evaluate, open_evaluation
 from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.model import GradientObserver
 from workers.compute.engine.observers import ExecutorWrapper
 from workers.compute.engine.step import Step
 from workers.compute.loading.pretrained import list_parameters
@@ -261,7 +261,6 @@ class UpdateRecorder:
         self._spare_bytes = spare_bytes
         self._update_bytes = sum(4 * item.size for item in self._model.weights)
         self.fits_all_gradients = self._update_bytes <= spare_bytes
-        self._attachment = ExitStack()
         self._next_step: int | None = None
         self.records: list[OptimizerUpdate] = []
         self.state: dict[str, StateTensor] = {}
@@ -279,7 +278,7 @@ class UpdateRecorder:
 
     def stop(self) -> None:
         """Record no further update."""
-        self._attachment.close()
+        self._engine.observe_update = None
         self.is_complete = True
 
     def _start(self, index: int) -> None:
@@ -295,22 +294,19 @@ class UpdateRecorder:
             array = self._model.transfer.read(name)
             self.state[name.removeprefix(prefix)] = StateTensor(array.shape, self._file.append(array))
         self._next_step = index
-        self._attachment.enter_context(patch.object(self._engine, "apply", partial(self._apply, self._engine.apply)))
+        self._engine.observe_update = self._recording
 
-    def _apply(self, apply: Callable[[int, UpdateStats], None], step: int, stats: UpdateStats) -> None:
+    @contextmanager
+    def _recording(self, step: int, stats: UpdateStats) -> Iterator[GradientObserver | None]:
         self._next_step = step + 1
         if self._model.scaler is not None and stats.overflows:  # this changes only the loss scale
-            apply(step, stats)
+            yield None
             return
         scale = np.float32(self._model.loss_scale)
         gradients = [self._describe(name, self._file.append(x / scale)) for name, x in self._model.gradients.items()]
         before = {item.name: self._read_weight(item.name) for item in self._model.update.updated}
         clipped: list[tuple[Piece, bytes]] = []
-        self._model.observe_update = lambda tensors: clipped.extend(self._sketch_clipped(tensors))
-        try:
-            apply(step, stats)
-        finally:
-            self._model.observe_update = None
+        yield lambda tensors: clipped.extend(self._sketch_clipped(tensors))
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
         self.records.append(OptimizerUpdate(step, gradients, changes, clipped))
         is_full = (len(self.records) + 1) * self._update_bytes > self._spare_bytes

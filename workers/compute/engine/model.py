@@ -33,6 +33,8 @@ from workers.numerics.state import Array, Setting
 GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
 """The reduction kind for each gradient precision."""
 ONE = np.float32(1)
+GradientObserver = Callable[[Sequence[Tensor]], None]
+"""Takes the gradients that the optimizer is about to get, in the order of `update.updated`."""
 
 
 class Model:
@@ -131,8 +133,6 @@ class Model:
             self.notes += (Reason.of("heard_host_accumulation"),)
         inputs = self.transfer.inputs([on_host[item.name] for item in update.updated])
         self._take_gradients = inputs if self.device_gradients is None else self.device_gradients.take
-        self.observe_update: Callable[[Sequence[Tensor]], None] | None = None
-        """Called with the gradients that the optimizer is about to get, in the order of `update.updated`."""
 
     def _create_device_gradients(self, kind: Kind, totals: Mapping[str, Slot]) -> DeviceGradients | None:
         if (dtype := find_sum_type(kind)) is None:
@@ -199,13 +199,13 @@ class Model:
         if self.device_gradients is not None:
             self.device_gradients.unload()
 
-    def apply(self, factor: np.float32 = ONE) -> None:
+    def apply(self, factor: np.float32 = ONE, observe: GradientObserver | None = None) -> None:
         """Apply the reduced gradients, multiplied by `factor`. This may overwrite or free them."""
         if self.update.graph is not None:
             with self._lazy_rows.keeping_unused(self.gradients, self.transfer):
                 gradients = self._take_gradients(factor)
-                if self.observe_update is not None:
-                    self.observe_update(gradients)
+                if observe is not None:
+                    observe(gradients)
                 wait_for(self.transfer.run(self.update.graph, gradients))
 
     @contextmanager

@@ -6,6 +6,7 @@ statistics are captured and reset after each micro-batch. The trainer runs the a
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -24,6 +25,7 @@ from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator, Pool
 from workers.compute.engine.device_gradients import ResidentAccumulator
 from workers.compute.engine.executor import Executor, MicroBatch
+from workers.compute.engine.model import GradientObserver
 from workers.compute.engine.passes import PassRunner
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.data.feed import Feed
@@ -41,6 +43,8 @@ from workers.rank_hooks import RankHooks
 DATA_CHECK_STEPS = 100
 DATA_CHECK_LEAD = 20
 """The number of steps by which that check announces its samples."""
+UpdateObserver = Callable[[int, UpdateStats], AbstractContextManager[GradientObserver | None]]
+"""Takes a step and its statistics, and returns a context for its update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +76,7 @@ class Step(PassRunner):
         """The learning rate and gradient norm of the latest update, where known."""
         self.digests_sums = False
         """Whether `compute` hashes the partial sums, which are this rank's part of the step's fingerprint."""
+        self.observe_update: UpdateObserver | None = None
         self._pool = Pool(model.layout, model.flat, model.reduced)
         self._has_resident_buffers = False
         self._copy_stream = open_copy_stream() if LINK.is_copying else None
@@ -267,6 +272,10 @@ class Step(PassRunner):
         if stats is None:
             local = self.measure_update()
             stats = UpdateStats(add_squares(local.squares) if local.squares else None, local.learning_rate)
+        with nullcontext() if self.observe_update is None else self.observe_update(step, stats) as observe_gradients:
+            self._apply(step, stats, observe_gradients)
+
+    def _apply(self, step: int, stats: UpdateStats, observe_gradients: GradientObserver | None) -> None:
         self.note_update(stats)
         factor = self._find_factor(stats)
         if factor is None:  # an overflow
@@ -277,7 +286,7 @@ class Step(PassRunner):
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.reseed(self.sampling.seed, step, -1)
         began = time.perf_counter()
-        self.model.apply(factor)
+        self.model.apply(factor, observe_gradients)
         self.clock.apply += time.perf_counter() - began
 
     def _find_factor(self, stats: UpdateStats) -> np.float32 | None:
