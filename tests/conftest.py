@@ -216,6 +216,6 @@ def npu(tmp_path_factory):
     from tests.cann.node import create_node
     from tests.cann.worker import Worker
 
-    worker = Worker(create_node(tmp_path_factory.mktemp("npu")))
+    worker = Worker(create_node(tmp_path_factory.mktemp("npu")), is_deterministic=True)
     yield worker
     worker.close()

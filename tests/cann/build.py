@@ -37,8 +37,8 @@ UNLISTED = {"HcclSetConfig", "InitHugeMemThreadLocal", "UnInitHugeMemThreadLocal
 """Loaded names without CANN's prefixes."""
 WITHOUT_EFFECT = re.compile(
     r"""acl(nn)?(Init|Finalize) | aclrtResetDevice | aclrtDestroyContext | aclrtSetExceptionInfoCallback
-    # Settings of timeouts, overflow, determinism and the compiler. Emulated kernels have one behavior.
-    | aclrtSet(OpWaitTimeout|OpExecuteTimeOut|DeviceSatMode) | aclrtCtxSetSysParamOpt
+    # Settings of timeouts, overflow and the compiler. Emulated kernels have one behavior.
+    | aclrtSet(OpWaitTimeout|OpExecuteTimeOut|DeviceSatMode)
     | aclSetCompileopt | aclopSetCompileFlag | aclSetTensorDescName | HcclSetConfig
     | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdt(Stop|Destroy|Clean)Channel
     # A pool for the host memory of aclnn's first phase.
@@ -50,7 +50,7 @@ WITHOUT_EFFECT = re.compile(
 )
 PROLOGUE = """\
 int plan_aclnn(const char *, const char *, void *, void *, ...);
-int launch_aclnn(const char *, void *, void *);
+int launch_aclnn(const char *, void *, long, void *, void *);
 int refuse_call(const char *);
 void abort_call(const char *);
 """
@@ -112,7 +112,7 @@ def _write_kernel_entries(kernel):
         f"int {kernel.name}GetWorkspaceSize({parameters}void *size, void *executor) {{\n"
         f'  return plan_aclnn("{kernel.name}", "{signature}", size, executor{arguments});\n}}\n'
         f"int {kernel.name}(void *workspace, long size, void *executor, void *stream) {{\n"
-        f'  return launch_aclnn("{kernel.name}", executor, stream);\n}}\n'
+        f'  return launch_aclnn("{kernel.name}", workspace, size, executor, stream);\n}}\n'
     )
 
 

@@ -2,9 +2,16 @@
 
 import inspect
 from dataclasses import dataclass
+from functools import cached_property
 
-from tests.cann.declarations import InPlace, Kernel, Output, load_kernels
+from tests.cann.declarations import InPlace, Kernel, Output, Tiling, load_kernels
 from tests.cann.tensors import DTYPES, FORMATS, KernelError, Tensor, require
+
+NONDETERMINISTIC = (
+    *("aclnnFlashAttentionScoreGrad", "aclnnFlashAttentionUnpaddingScoreGrad"),
+    *("aclnnRmsNormGrad", "aclnnEmbeddingDenseBackward", "aclnnLinalgVectorNorm"),
+)
+"""The kernels of the recipes that CANN's reference calls nondeterministic by default, with their later versions."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -15,13 +22,37 @@ class Call:
     arguments: dict
     tensors: list[Tensor]
     """In the order of their addresses in a launch."""
+    is_deterministic: bool = True
+    """Whether the process was in CANN's deterministic mode when it planned the call."""
 
     def __repr__(self):
-        return f"{self.name}({', '.join(repr(value) for value in self.arguments.values() if value is not None)})"
+        return f"{self.label}({', '.join(repr(value) for value in self.arguments.values() if value is not None)})"
 
     @property
     def name(self):
         return self.kernel.name
+
+    @cached_property
+    def tiling(self):
+        tile = self.kernel.tile
+        return tile(**self.arguments, is_deterministic=self.is_deterministic) if tile else Tiling()
+
+    @property
+    def label(self):
+        """The name, followed by that of the selected kernel if there are several."""
+        return f"{self.name}/{self.tiling.template}" if self.tiling.template else self.name
+
+    @property
+    def length(self):
+        """See Tiling.length."""
+        if self.tiling.length is not None:
+            return self.tiling.length
+        shape = self.tensors[0].shape
+        return max(shape[:-1] or shape, default=1)
+
+    @property
+    def is_repeatable(self):
+        return self.is_deterministic or not self.name.startswith(NONDETERMINISTIC)
 
     @property
     def flops(self):
@@ -36,7 +67,7 @@ class Call:
         return results
 
 
-def decode_call(name, arguments, attributes):
+def decode_call(name, arguments, attributes, is_deterministic=True):
     """Return a call. Raises KernelError if the kernel is unknown, or does not accept the arguments."""
     tensors = []
     values = _decode_tensors(arguments, tensors)
@@ -55,7 +86,7 @@ def decode_call(name, arguments, attributes):
             kernel.check(**named)
     except (KernelError, TypeError, ValueError) as error:
         raise KernelError(f"{name}: {error}; the arguments are {values} {attributes or ''}") from error
-    return Call(kernel, named, tensors)
+    return Call(kernel, named, tensors, is_deterministic)
 
 
 def _decode_tensors(value, tensors):

@@ -13,6 +13,7 @@ from tests.cann.tensors import DTYPES, get_storage_dtype, require, widen
 
 PLAIN_FORMATS = frozenset({"ND", "NCL", "NCHW", "NHWC", "NCDHW"})
 """Formats that only name the axes. CANN's kernels for ND accept them all."""
+MIB = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -100,6 +101,17 @@ BUILTINS = {
 
 
 @dataclass(frozen=True)
+class Tiling:
+    """What CANN decides for a call from its shapes, before the launch."""
+
+    template: str = ""
+    """CANN's name of the kernel that it selects, if the operator has several."""
+    workspace_bytes: int = 0
+    length: int | None = None
+    """The call's tokens or rows. By default, the first operand's longest axis, not counting that of a row."""
+
+
+@dataclass(frozen=True)
 class Kernel:
     """One operator of CANN."""
 
@@ -114,17 +126,19 @@ class Kernel:
     """Raises KernelError for limits between arguments. Like `flops`, it gets them by name, without their values."""
     flops: Callable | None = None
     """Returns the floating-point operations of a kernel's matrix products."""
+    tile: Callable | None = None
+    """Returns a Tiling. It also gets `is_deterministic`."""
 
 
 _KERNELS = {}
 
 
-def aclnn(name, source, *, check=None, flops=None, parameters=None):
+def aclnn(name, source, *, check=None, flops=None, tile=None, parameters=None):
     """Declare `aclnnNAME`, whose first phase takes the parameters of the decorated function.
 
     Versions of an operator can share a function. Each then gives its own `parameters`, as annotations by name.
     """
-    return _declare(f"aclnn{name}", source, False, check, flops, parameters)
+    return _declare(f"aclnn{name}", source, False, check, flops, tile, parameters)
 
 
 def aclop(name, source, *, check=None, flops=None):
@@ -132,13 +146,13 @@ def aclop(name, source, *, check=None, flops=None):
     return _declare(name, source, True, check, flops)
 
 
-def _declare(name, source, is_compiled, check, flops, annotations=None):
+def _declare(name, source, is_compiled, check, flops, tile=None, annotations=None):
     def register(function):
         listed = inspect.signature(function).parameters.values()
         own = {each.name: each.annotation for each in listed if each.kind == each.POSITIONAL_OR_KEYWORD}
         parameters = {parameter: _get_kind(annotation) for parameter, annotation in (annotations or own).items()}
         require(name not in _KERNELS, f"{name} is declared twice")
-        _KERNELS[name] = Kernel(name, source, function, parameters, is_compiled, check, flops)
+        _KERNELS[name] = Kernel(name, source, function, parameters, is_compiled, check, flops, tile)
         return function
 
     return register

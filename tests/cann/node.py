@@ -18,6 +18,7 @@ from tests.cann.traces import read_trace
 VERSION = "9.1.0"
 FAULTS = (
     *("out_of_memory", "hang", "lost", "flip"),
+    *("wrong_results", "unrepeatable"),
     *("hccl_setup_fails", "hccl_setup_hangs", "hccl_flip", "abort_fails", "abort_hangs"),
 )
 SHAPES_ONLY_BYTES = 6 << 20
@@ -67,11 +68,14 @@ class Node:
         folders = {"ASCEND_HOME_PATH": "", "ASCEND_OPP_PATH": "opp", "ASCEND_CACHE_PATH": "cache"}
         return paths | {name: str(self.home / folder) for name, folder in folders.items()}
 
-    def inject(self, fault, device=0, kernel="Matmul"):
-        """Give a device one of FAULTS until `repair`. `flip` corrupts each kernel whose name contains `kernel`."""
+    def inject(self, fault, device=0, kernel="Matmul", min_length=0):
+        """Give a device one of FAULTS until `repair`.
+
+        A fault of kernels affects each call of at least `min_length` in whose label the pattern `kernel` occurs.
+        """
         assert fault in FAULTS
         staging = self.home / "emulator/faults/staging"
-        staging.write_text(kernel)
+        staging.write_text(f"{kernel}\n{min_length}")
         staging.rename(staging.with_name(f"{device}.{fault}"))
 
     def publish(self, python, source):

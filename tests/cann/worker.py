@@ -19,12 +19,13 @@ class WorkerError(Exception):
 class Worker:
     """Starts on the first call, and again after a crash. Calls share MindSpore's global state.
 
-    With an empty `target`, the functions select MindSpore's device themselves.
+    With an empty `target`, the functions select MindSpore's device themselves. Those that start as a rank does also
+    select the deterministic mode themselves, which MindSpore allows only once.
     """
 
-    def __init__(self, node, device=0, target="Ascend"):
+    def __init__(self, node, device=0, target="Ascend", *, is_deterministic=False):
         self.node = node
-        self._target = target
+        self._arguments = target, "deterministic" if is_deterministic else ""
         self._environment = os.environ | node.variables | {"ASCEND_RT_VISIBLE_DEVICES": str(device), "GLOG_v": "3"}
         self._process = None
 
@@ -44,7 +45,7 @@ class Worker:
     def _start(self):
         self._connection, other = Pipe()
         with other:
-            command = [sys.executable, "-m", __name__, str(other.fileno()), self._target]
+            command = [sys.executable, "-m", __name__, str(other.fileno()), *self._arguments]
             self._process = subprocess.Popen(
                 command, env=self._environment, pass_fds=[other.fileno()], cwd=self.node.home
             )
@@ -62,11 +63,13 @@ class Worker:
         return process.wait()
 
 
-def serve(connection, target):
+def serve(connection, target, is_deterministic):
     import mindspore as ms
 
     if target:
         ms.set_device(target)
+    if is_deterministic:
+        ms.set_deterministic(True)
     while True:
         try:
             function, arguments, keywords = connection.recv()
@@ -79,4 +82,4 @@ def serve(connection, target):
 
 
 if __name__ == "__main__":
-    serve(Connection(int(sys.argv[1])), sys.argv[2])
+    serve(Connection(int(sys.argv[1])), sys.argv[2], bool(sys.argv[3]))

@@ -11,6 +11,7 @@ from functools import cache
 import numpy as np
 
 from tests.cann.declarations import Input, Ints, Output, aclnn
+from tests.cann.kernels.attention_tiling import Problem, tile_forward, tile_gradient
 from tests.cann.kernels.rules import ALL, FLOAT32, FLOATS, MASKS, check_shape, sum_to_shape
 from tests.cann.tensors import require
 
@@ -131,6 +132,19 @@ def count_pairs(**arguments):
         first, last = attention.find_window(queries, keys)
         total += int(np.maximum(np.minimum(last + 1, keys) - np.maximum(first, 0), 0).sum())
     return total * attention.heads * attention.width
+
+
+def describe_problem(**arguments):
+    attention = describe(**arguments)
+    return Problem(
+        [*map(max, attention.list_lengths())],
+        attention.heads,
+        attention.count_heads(arguments["key"]),
+        attention.width,
+        is_half=arguments["query"].dtype != "float32",
+        is_packed=attention.layout == "TND",
+        has_basic_mask=attention.mode in (WHOLE_MASK, BOTTOM_RIGHT_CAUSAL),
+    )
 
 
 @cache
@@ -254,13 +268,18 @@ def declare_attention(forward, backward, settings):
         FORWARD,
         check=check_attention,
         flops=lambda **call: 4 * count_pairs(**call),
+        tile=lambda **call: tile_forward(describe_problem(**call)),
         parameters=inputs | RESULTS,
     )(attend)
     inputs = {**QKV, "gradient": Input("query"), **MASKING, **SAVED, "prefix": Ints, **settings}
     parameters = {**inputs, **GRADIENTS, "shift_gradient": RESERVED}
-    # The backward pass computes the scores again, and four more products.
     aclnn(
-        backward, BACKWARD, check=check_attention, flops=lambda **call: 10 * count_pairs(**call), parameters=parameters
+        backward,
+        BACKWARD,
+        check=check_attention,
+        flops=lambda **call: 10 * count_pairs(**call),  # the scores again, and four more products
+        tile=lambda is_deterministic, **call: tile_gradient(describe_problem(**call), is_deterministic),
+        parameters=parameters,
     )(differentiate_attention)
 
 

@@ -4,7 +4,7 @@ import itertools
 
 import numpy as np
 
-from tests.cann.declarations import Input, Ints, Output, aclnn
+from tests.cann.declarations import MIB, Input, Ints, Output, Tiling, aclnn
 from tests.cann.kernels.rules import ALL, FLOATS, INDICES, INT32, INT64, check_shape, read_indices
 from tests.cann.tensors import Tensor, require
 
@@ -75,6 +75,12 @@ def count_grouped_flops(xs, weights, **_):
     return sum(2 * x.size * weight.shape[-1] for x, weight in pairs)
 
 
+def tile_groups(xs, group_type, **_):
+    """Without quantization, the kernel needs only the system's workspace (op_host/op_tiling)."""
+    is_inner = group_type == SPLIT_INNER
+    return Tiling("SplitK" if is_inner else "SplitM", 16 * MIB, xs[0].shape[is_inner])
+
+
 def list_spans(groups, list_type, length):
     """Return the slice of each group. The list holds their ends, or with type 1 their lengths."""
     values = groups.read() if isinstance(groups, Tensor) else np.array(groups)
@@ -139,7 +145,10 @@ VERSIONS = {
     },
 }
 for name, parameters in VERSIONS.items():
-    aclnn(name, GROUPED, check=check_grouped, flops=count_grouped_flops, parameters=parameters)(multiply_groups)
+    declare = aclnn(
+        name, GROUPED, check=check_grouped, flops=count_grouped_flops, tile=tile_groups, parameters=parameters
+    )
+    declare(multiply_groups)
 
 
 def check_routing(is_padded, choices=None, probabilities=None, top_k=1, **_):

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from tests.cann.declarations import InPlace, Input, Output, Scalar, aclnn, aclop
+from tests.cann.declarations import MIB, InPlace, Input, Output, Scalar, Tiling, aclnn, aclop
 from tests.cann.kernels.rules import (
     ALL,
     BOOL,
@@ -59,7 +59,14 @@ def embed(table: Input(COMMON, [2]), index: Input(INDICES), out: Output("table")
     out.store(table.stored[read_indices(index, table.shape[0])])
 
 
-@aclnn("EmbeddingDenseBackward", INDEX + "embedding_dense_grad")
+def tile_embedding_gradient(gradient, index, scales_by_frequency, out, **_):
+    """Unless they are large, half-precision operands are widened to float32 (index/embedding_dense_grad_v2)."""
+    elements = gradient.size + out.size
+    is_widened = gradient.dtype != "float32" and (2 * elements < 100 * MIB or index.size < 512 or scales_by_frequency)
+    return Tiling(workspace_bytes=16 * MIB + 4 * elements * is_widened, length=index.size)
+
+
+@aclnn("EmbeddingDenseBackward", INDEX + "embedding_dense_grad", tile=tile_embedding_gradient)
 def differentiate_embedding(
     gradient: Input(FLOATS, range(2, 9)),
     index: Input(COMMON - {"bfloat16"}, range(1, 9)),

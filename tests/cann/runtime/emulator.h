@@ -73,6 +73,12 @@ struct Tensor {
 };
 using Tensors = std::vector<std::shared_ptr<Tensor>>;
 
+// A checked call without addresses.
+struct Plan {
+  size_t number;
+  size_t workspace_bytes;
+};
+
 // A launched kernel. It keeps the addresses of launch time, because the caller may reuse the tensors.
 struct Launch {
   size_t plan;
@@ -145,7 +151,7 @@ void drain(Lock &lock, Stream *stream, int timeout_ms = -1);
 size_t count_communicators();
 
 // kernel_server.cpp
-size_t plan_kernel(const std::string &call);
+Plan plan_kernel(const std::string &call);
 void run_kernels(const std::vector<Launch> &launches);
 
 // operators.cpp

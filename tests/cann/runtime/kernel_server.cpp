@@ -61,17 +61,16 @@ static std::string ask_server(std::string request, Status failure) {
   return reply.substr(1);
 }
 
-// Checks a call without addresses against the kernel's declaration, and returns its number.
-size_t plan_kernel(const std::string &call) {
-  static auto &plans = *new std::unordered_map<std::string, size_t>;
+// Checks a call without addresses against the kernel's declaration.
+Plan plan_kernel(const std::string &call) {
+  static auto &plans = *new std::unordered_map<std::string, Plan>;
   get_device();
   if (auto known = plans.find(call); known != plans.end()) return known->second;
   size_t number = plans.size();
   std::string event = "\"plan\"," + std::to_string(number) + "," + call;
-  ask_server("[" + event + "]", INVALID_OPERAND);
+  size_t workspace_bytes = std::stoull(ask_server("[" + event + "]", INVALID_OPERAND));
   record(event);
-  plans[call] = number;
-  return number;
+  return plans[call] = {number, workspace_bytes};
 }
 
 // Returns the offset of a tensor's storage in the memory file, after checking that all its elements are allocated.

@@ -10,6 +10,7 @@
 namespace cann {
 
 constexpr int UNDEFINED_DTYPE = -1;
+enum SystemOption { DETERMINISTIC, DEBUG_KERNEL, STRONG_CONSISTENCY };
 
 // An argument that the caller creates and destroys. `kind` is its letter in a signature; see declarations.py.
 struct Handle {
@@ -20,7 +21,7 @@ struct Handle {
 };
 
 struct Executor {
-  size_t plan;
+  Plan plan;
   Tensors tensors;
   std::string name;
   bool is_repeatable = false;
@@ -32,6 +33,7 @@ struct Buffer {
 };
 
 static auto &handles = *new std::set<const Handle *>;
+static bool is_deterministic = false;
 
 size_t get_dtype_size(int dtype) {
   static const auto &sizes = *new std::map<int, size_t>{{0, 4}, {1, 2},  {2, 1},  {3, 4},  {4, 1},  {6, 2},   {7, 2}, {8, 4},
@@ -115,6 +117,17 @@ static void launch(Lock &lock, Stream *stream, size_t plan, const Tensors &tenso
   enqueue_kernel(lock, stream, std::move(launch));
 }
 
+// As in CANN 9.1 (rtCtxSetSysParamOpt), it needs a context, but sets the value for the whole process.
+// A call keeps the mode in which it was planned.
+API int aclrtCtxSetSysParamOpt(int option, int64_t value) {
+  return guard([&](Lock &) {
+    bool is_known = option >= DETERMINISTIC && option <= STRONG_CONSISTENCY && (value == 0 || value == 1);
+    if (!is_known) throw Error{INVALID_PARAMETER, "the option or its value is unknown"};
+    check_thread_context();
+    if (option == DETERMINISTIC) is_deterministic = value;
+  });
+}
+
 // aclnn
 
 API Handle *aclCreateTensor(const int64_t *shape, uint64_t rank, int dtype, const int64_t *strides, int64_t offset,
@@ -188,7 +201,7 @@ static std::string encode_argument(char kind, va_list *arguments, Tensors &tenso
   }
 }
 
-// The first phase, to which each generated aclnn...GetWorkspaceSize forwards. Emulated kernels need no workspace.
+// The first phase, to which each generated aclnn...GetWorkspaceSize forwards.
 extern "C" int plan_aclnn(const char *name, const char *signature, uint64_t *workspace, Executor **executor, ...) {
   va_list arguments;
   va_start(arguments, executor);
@@ -202,19 +215,21 @@ extern "C" int plan_aclnn(const char *name, const char *signature, uint64_t *wor
     } catch (const Error &error) {
       throw Error{error.status, std::string(name) + ": " + error.message};
     }
-    size_t plan = plan_kernel(encode(name) + ",[" + json + "],null");
-    *workspace = 0;
+    Plan plan = plan_kernel(encode(name) + ",[" + json + "],null," + encode(is_deterministic));
+    *workspace = plan.workspace_bytes;
     *executor = new Executor{plan, tensors, name};
   });
   va_end(arguments);
   return status;
 }
 
-// The second phase. It consumes an executor that is not repeatable.
-extern "C" int launch_aclnn(const char *name, Executor *executor, Stream *stream) {
+// The second phase. It consumes an executor that is not repeatable. The workspace must exist, but is not written.
+extern "C" int launch_aclnn(const char *name, const char *workspace, uint64_t size, Executor *executor, Stream *stream) {
   return guard([&](Lock &lock) {
     if (!executor || executor->name != name) throw Error{INVALID_OPERAND, std::string(name) + " has a wrong executor"};
-    launch(lock, stream, executor->plan, executor->tensors);
+    if (size < executor->plan.workspace_bytes) throw Error{INVALID_OPERAND, std::string(name) + " lacks its workspace"};
+    if (executor->plan.workspace_bytes) locate(workspace, size);
+    launch(lock, stream, executor->plan.number, executor->tensors);
     if (!executor->is_repeatable) delete executor;
   });
 }
@@ -342,7 +357,7 @@ API int aclopCompileAndExecute(const char *type, int input_count, Handle **input
     for (const auto &[name, json] : attributes ? *attributes : Attributes()) {
       call += (call.back() == '{' ? "\"" : ",\"") + name + "\":" + json;
     }
-    launch(lock, stream, plan_kernel(call + "}"), tensors);
+    launch(lock, stream, plan_kernel(call + "}").number, tensors);
   });
 }
 
@@ -358,7 +373,7 @@ API int aclopCompileAndExecuteV2(const char *type, int input_count, Handle **inp
   });
 }
 
-// Kernels get their workspace from this allocator, which the emulator therefore never calls.
+// Compiled operators get their workspace from this allocator. Emulated ones need none.
 API void *aclrtAllocatorCreateDesc() { return new char; }
 
 }  // namespace cann
