@@ -295,13 +295,17 @@ class Context:
         """
         return self._hooks.make_attention(block_size, scale)
 
-    def PackedAttention(self, head_size: int, scale: float | None = None, window: int | None = None) -> Any:  # noqa: N802
+    def PackedAttention(  # noqa: N802
+        self, head_size: int, scale: float | None = None, window: int | None = None, *, max_length: int | None = None
+    ) -> Any:
         """Return a causal attention cell for packed documents, which is one fused kernel on an NPU, at any length.
 
         It takes queries, keys and values of shape (samples, length, heads, head size), and a tuple with the end of each
         document, counted in tokens over all samples. `window` limits the tokens that a token sees, including itself.
+        With `max_length`, the startup compares only the kernels for samples up to that length, and longer samples use
+        the portable code.
         """
-        return self._hooks.make_packed_attention(head_size, scale, window)
+        return self._hooks.make_packed_attention(head_size, scale, window, max_length)
 
     def select_operator(self, name: str) -> Any:
         """Return a function that runs the NPU's fused kernel if that passes the startup comparison, else portable code.

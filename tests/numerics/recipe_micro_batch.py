@@ -17,6 +17,7 @@ import numpy as np
 from service.settings import ROOT
 from tests.cann.traces import record
 from workers.common.local_spec import checked, read_spec, work_of
+from workers.compute.blocks.metering import CallMeter
 from workers.compute.device.arrays import to_host
 from workers.compute.device.runtime import choose_device, set_mode
 from workers.compute.engine.executor import MicroBatch
@@ -71,11 +72,21 @@ def check_operators():
         return trace.kernels
 
     ends = (*range(1, 1030), 1040)
-    kernels = compare(fused_attention._describe_packed(16, False), [(1, 1040, 1, 16)] * 3, ends)
+    kernels = compare(fused_attention._describe_packed(16, False, 1040), [(1, 1040, 1, 16)] * 3, ends, None)
     assert kernels["aclnnFlashAttentionVarLenScore"] == 2 * fused.REPEATS
     assert "aclnnSwiGlu" not in compare(ascend.OPERATORS["swiglu"], [(4, 17)] * 2)
     tables = fused.draw_tensors([(1, 2, 1, 4)] * 2)
     assert "aclnnRotaryPositionEmbedding" not in compare(ascend.OPERATORS["rotary"], [(1000, 2, 1, 4)], *tables)
+
+
+def measure_attention(length, max_length):
+    """On the emulator, return the peak memory of attention and its gradient, as the startup trace measures a block."""
+    attend = fused_attention.PackedAttention(16, None, None, ms.bfloat16, max_length)
+    [x] = fused.draw_tensors([(1, length, 1, 16)], ms.bfloat16)
+    fused_attention._create_triangle()
+    meter = CallMeter()
+    ms.grad(lambda x: attend(x, x, x, [length]).sum())(x)
+    return meter.end_backward().peak_bytes
 
 
 def measure_loss(tokens, vocab_size, chunk_tokens):

@@ -9,13 +9,22 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from tests.cann.kernels.attention_tiling import Problem, tile_forward, tile_gradient
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from tests.messages import has_code
 from tests.numerics.finetune import pretraining
 from tests.numerics.finetune.preferences import FOLDER, list_pairs, write_model
 from tests.numerics.forked import run_module
-from tests.numerics.recipe_micro_batch import RECIPE, check_operators, measure_loss, run_micro_batch, start_runtime
+from tests.numerics.fused_kernels import SELECTIONS, select_kernel
+from tests.numerics.recipe_micro_batch import (
+    RECIPE,
+    check_operators,
+    measure_attention,
+    measure_loss,
+    run_micro_batch,
+    start_runtime,
+)
 from tests.numerics.runs import list_selected, train
 
 pytestmark = pytest.mark.mindspore
@@ -38,6 +47,19 @@ ALWAYS_RUN += ("masked", "bf16"), ("masked-hybrid", "fp32")
 COMPILED_CASES = ("qwen2",)
 """The CPU compiles these, because MindSpore's compiler can confuse two calls of a cell that have the same shapes."""
 KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
+FORWARD = "aclnnFlashAttentionVarLenScore"
+GRADIENT = "aclnnFlashAttentionUnpaddingScoreGrad"
+FUSED_KERNELS = {
+    "attention": (FORWARD, GRADIENT),
+    "masked attention": ("aclnnFlashAttentionScore", "aclnnFlashAttentionScoreGrad"),
+    "rms_norm": ("aclnnRmsNorm", "aclnnRmsNormGrad"),
+    "rotary": ("aclnnRotaryPositionEmbedding", "aclnnRotaryPositionEmbeddingGrad"),
+    "swiglu": ("aclnnSwiGlu", "aclnnSwiGluGrad"),
+    "geglu": ("aclnnGeluV2", "aclnnGeluBackwardV2"),
+    "cross_entropy": ("aclnnCrossEntropyLoss", "aclnnCrossEntropyLossGrad"),
+    "grouped_matmul": ("aclnnGroupedMatmulV4/SplitM", "aclnnGroupedMatmulV4/SplitK"),
+    "adamw": ("aclnnApplyAdamWV2",),
+}
 
 
 def read_config(model):
@@ -172,6 +194,64 @@ def test_one_event_and_the_numeric_class_name_the_fused_kernels(run_on_npu):
 
 def test_operators_at_their_limits_and_those_of_earlier_recipes(worker):
     worker.call(check_operators)
+
+
+def select_with_fault(worker, fault, kernel, name, min_length=0, **settings):
+    worker.node.inject(fault, kernel=rf"{kernel}\b", min_length=min_length)
+    try:
+        return worker.call(select_kernel, name, **settings)[0]
+    finally:
+        worker.node.repair()
+
+
+@pytest.mark.parametrize("name", [name for name in SELECTIONS if "attention" not in name])
+def test_a_rank_accepts_correct_kernels_because_it_selects_the_deterministic_mode(worker, name):
+    note, launched = worker.call(select_kernel, name)
+    assert has_code(note, "fused_used"), note
+    assert launched >= set(FUSED_KERNELS[name])
+
+
+@pytest.mark.parametrize("min_length", [0, 1024])
+@pytest.mark.parametrize(("name", "kernel"), [(name, each) for name in SELECTIONS for each in FUSED_KERNELS[name]])
+def test_a_wrong_kernel_is_refused_also_if_only_long_inputs_show_it(worker, name, kernel, min_length):
+    assert has_code(select_with_fault(worker, "wrong_results", kernel, name, min_length), "fused_differs")
+
+
+@pytest.mark.parametrize(
+    ("fault", "kernel", "settings", "code"),
+    [
+        ("unrepeatable", f"{GRADIENT}/BasicDet", {}, "fused_unrepeatable"),
+        ("unrepeatable", f"{FORWARD}/SameAB", {"max_length": 512}, "fused_unrepeatable"),
+        ("wrong_results", f"{FORWARD}/SameAB", {"max_length": 512}, "fused_differs"),
+        ("wrong_results", f"{GRADIENT}/SameAb", {"window": 512}, "fused_differs"),
+    ],
+)
+def test_a_fault_in_one_of_the_kernels_of_attention_is_found(worker, fault, kernel, settings, code):
+    assert has_code(select_with_fault(worker, fault, kernel, "attention", **settings), code)
+
+
+@pytest.mark.parametrize(
+    ("head_size", "window", "max_length"), [(16, None, 511), (16, None, 1023), (16, 2048, 8192), (144, None, 1024)]
+)
+def test_the_startup_reaches_exactly_the_kernels_of_attention_that_a_job_can_use(worker, head_size, window, max_length):
+    settings = {"head_size": head_size, "window": window, "max_length": max_length}
+    note, launched = worker.call(select_kernel, "attention", **settings)
+    assert has_code(note, "fused_used"), note
+    used = set()
+    for heads, samples, longest in product(
+        [(32, 8), (4, 1), (1, 1)], [1, 32], [*range(100, max_length, 100), max_length]
+    ):
+        is_causal = not window or longest <= window
+        problem = Problem([longest] * samples, *heads, head_size, has_basic_mask=is_causal)
+        used |= {f"{FORWARD}/{tile_forward(problem).template}", f"{GRADIENT}/{tile_gradient(problem, True).template}"}
+    assert {label for label in launched if "FlashAttention" in label} == used
+
+
+def test_the_memory_of_a_block_includes_the_workspace_of_attention(worker):
+    peak_bytes = worker.call(measure_attention, 1024, max_length=1024)
+    workspace_bytes = tile_gradient(Problem([1024], 1, 1, 16), True).workspace_bytes
+    assert peak_bytes == pytest.approx(workspace_bytes, rel=0.01)
+    assert worker.call(measure_attention, 64, max_length=63) < 1 << 20, "the portable code needs none"
 
 
 def test_the_loss_holds_one_chunk_of_logits_and_transfers_nothing(worker):

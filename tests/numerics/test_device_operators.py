@@ -77,6 +77,7 @@ def test_invalid_arguments_are_refused():
     for code, call in [
         ("operator_unknown", lambda: ascend.select_operator(selector, "silu")),
         ("operator_tile_size", lambda: create_packed_attention(selector, 2, None, 0)),
+        ("operator_tile_size", lambda: create_packed_attention(selector, 2, None, None, 0)),
         ("attention_packed_shapes", lambda: attend(x, x[:, :, :2], x[:, :, :2], (4, 8))),
         ("attention_packed_shapes", lambda: attend(x[0], x[0], x[0], (4,))),
         *(("attention_ends", lambda ends=ends: attend(x, x, x, ends)) for ends in [(), (3, 8), (4, 4, 8), (4, 8, 9)]),

@@ -14,7 +14,15 @@ from mindspore import Tensor, mint, ops
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import convert
-from workers.compute.operators.fused import TOLERANCES, Case, FusedOperator, Operator, OperatorSelector, draw_tensors
+from workers.compute.operators.fused import (
+    LONG_ROWS,
+    TOLERANCES,
+    Case,
+    FusedOperator,
+    Operator,
+    OperatorSelector,
+    draw_tensors,
+)
 from workers.compute.operators.tiles import count_up
 
 PROBE_ROWS = 264
@@ -44,8 +52,8 @@ def _normalize_in_float32(x: Tensor, weight: Tensor, eps: float) -> Tensor:
 
 def _list_norm_cases(dtype: Any) -> Iterator[Case]:
     """Yield heads in the compute type, and hidden states in float32."""
-    for width, eps, kind in (128, 0.1, dtype), (1000, 1e-6, ms.float32):
-        x, weight = draw_tensors([(PROBE_ROWS, width), (width,)])
+    for rows, width, eps, kind in (LONG_ROWS, 128, 0.1, dtype), (PROBE_ROWS, 1000, 1e-6, ms.float32):
+        x, weight = draw_tensors([(rows, width), (width,)])
         yield (convert(x, kind), weight), [eps]
 
 
@@ -84,10 +92,10 @@ def _join_last_axis(*parts: Tensor) -> Tensor:
 
 def _list_rotary_cases(dtype: Any) -> Iterator[Case]:
     """Yield whole and partial RoPE."""
-    for size in 128, 32:
-        angles = np.tile(np.outer(np.arange(PROBE_ROWS), np.geomspace(1, 1e-3, size // 2)), 2)[None, :, None]
+    for samples, length, heads, size in (1, LONG_ROWS, 2, 128), (2, PROBE_ROWS, 3, 32):
+        angles = np.tile(np.outer(np.arange(length), np.geomspace(1, 1e-3, size // 2)), 2)[None, :, None]
         tables = [convert(Tensor(each(angles).astype(np.float32)), dtype) for each in (np.cos, np.sin)]
-        yield draw_tensors([(2, PROBE_ROWS, 3, 128)], dtype), tables
+        yield draw_tensors([(samples, length, heads, 128)], dtype), tables
 
 
 def apply_swiglu(gate: Tensor, up: Tensor) -> Tensor:
@@ -113,7 +121,8 @@ def _apply_geglu_fused(gate: Tensor, up: Tensor) -> Tensor:
 
 
 def _list_gate_cases(dtype: Any) -> Iterator[Case]:
-    yield draw_tensors([(PROBE_ROWS, 352)] * 2, dtype), []
+    for shape in (PROBE_ROWS, 352), (LONG_ROWS, 32):
+        yield draw_tensors([shape] * 2, dtype), []
 
 
 def compute_cross_entropy(logits: Tensor, labels: Tensor, with_gradient: bool) -> tuple[Tensor, ...]:
@@ -135,8 +144,9 @@ def _compute_cross_entropy_fused(logits: Tensor, labels: Tensor, with_gradient: 
 
 
 def _list_loss_cases(dtype: Any) -> Iterator[Case]:
-    [logits] = draw_tensors([(PROBE_ROWS, 1000)])
-    yield [], [logits * 3, Tensor(np.arange(PROBE_ROWS, dtype=np.int64) * 37 % 1000), True]
+    for rows, classes in (PROBE_ROWS, 1000), (LONG_ROWS, 40):
+        [logits] = draw_tensors([(rows, classes)])
+        yield [], [logits * 3, Tensor(np.arange(rows, dtype=np.int64) * 37 % classes), True]
 
 
 CROSS_ENTROPY = FusedOperator(

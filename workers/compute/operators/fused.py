@@ -29,6 +29,8 @@ TOLERANCES = {"fp32": 1e-4, "fp16": 5e-3, "bf16": 3e-2}
 """The largest error, relative to the norm of an output or a gradient."""
 HALF_PRECISIONS = "fp16", "bf16"
 REPEATS = 2
+LONG_ROWS = 1032
+"""Each operator has a case of at least this many rows or tokens, because a kernel may be wrong only for long inputs."""
 
 
 @dataclass(frozen=True, slots=True)

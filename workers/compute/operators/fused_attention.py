@@ -5,12 +5,12 @@ The limits are those of MindSpore's `flash_attention_score`, which are tighter t
 
 from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache, partial
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Tensor, nn, ops
+from mindspore import Tensor, mint, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
@@ -21,6 +21,14 @@ from workers.compute.operators.tiles import TiledOperator, check_tile_size, coun
 
 BLOCK_SIZE = 256
 PROBE_LENGTH = 520
+MIN_PROBE_LENGTH = 64
+LONG_DOCUMENT = 1024
+"""From this length, CANN computes the gradient with other kernels. See docs/decisions/operators.md."""
+LONG_PROBE_LENGTH = 1376
+"""Its first document, of three quarters, is long."""
+LARGE_CALL_DOCUMENT = 512
+LARGE_CALL_COPIES = 16
+"""With a document of that length among 8,192 tokens, CANN computes the forward pass with another kernel."""
 MASKED_HEAD_SIZES = 64, 128, 256
 MAX_MASKED_LENGTH = 8192
 """The mask takes one byte for each pair of tokens."""
@@ -37,11 +45,14 @@ BAND_MODE = 4
 class PackedAttention(TiledOperator):
     """See Context.PackedAttention. With a 16-bit `dtype`, it uses the fused kernel within that kernel's limits."""
 
-    def __init__(self, head_size: int, scale: float | None, window: int | None, dtype: Any = None) -> None:
+    def __init__(
+        self, head_size: int, scale: float | None, window: int | None, dtype: Any = None, max_length: int = MAX_TOKENS
+    ) -> None:
         super().__init__()
         self.head_size = head_size
         self.window = window
         self.fused_dtype = dtype
+        self.max_length = max_length
         self.portable = create_blockwise(BLOCK_SIZE, scale)
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, ends: Sequence[int]) -> Tensor:
@@ -49,7 +60,8 @@ class PackedAttention(TiledOperator):
         ends = tuple(map(int, ends))
         _check_documents(queries.shape, keys.shape, values.shape, ends, self.head_size)
         samples, length, heads, _ = queries.shape
-        if self.fused_dtype is None or heads > MAX_HEADS or ends[-1] > MAX_TOKENS:
+        is_within_limits = heads <= MAX_HEADS and length <= self.max_length and ends[-1] <= MAX_TOKENS
+        if self.fused_dtype is None or not is_within_limits:
             positions = _upload_positions(ends, self.window).reshape(samples, length)
             return _swap_axes(self.portable(*map(_swap_axes, (queries, keys, values)), positions))
         inputs = [convert(x, self.fused_dtype).reshape(-1, *x.shape[2:]) for x in (queries, keys, values)]
@@ -110,14 +122,16 @@ class MaskedAttention(nn.Cell):  # type: ignore[misc]
 
 
 def create_packed_attention(
-    selector: OperatorSelector, head_size: int, scale: float | None, window: int | None
+    selector: OperatorSelector, head_size: int, scale: float | None, window: int | None, max_length: int | None = None
 ) -> PackedAttention:
     """See Context.PackedAttention."""
     check_tile_size("head_size", head_size)
     if window is not None:
         check_tile_size("window", window)
-    is_fused = selector.accepts(_describe_packed(head_size, window is not None))
-    return PackedAttention(head_size, scale, window, selector.dtype if is_fused else None)
+    max_length = MAX_TOKENS if max_length is None else max_length
+    check_tile_size("max_length", max_length)
+    is_fused = selector.accepts(_describe_packed(head_size, window is not None, int(max_length)))
+    return PackedAttention(head_size, scale, window, selector.dtype if is_fused else None, max_length)
 
 
 def create_attention(selector: OperatorSelector, block_size: int, scale: float | None) -> nn.Cell:
@@ -160,20 +174,42 @@ def _create_triangle() -> Tensor:
 
 
 @cache
-def _describe_packed(head_size: int, has_window: bool) -> FusedOperator:
-    """Return the comparison for one head size, on grouped heads and documents of several lengths."""
-    window = PROBE_LENGTH // 4 if has_window else None
-
-    def attend(*inputs: Any, is_fused: bool) -> Tensor:
-        return PackedAttention(head_size, None, window, inputs[0].dtype if is_fused else None)(*inputs)
-
-    def list_cases(dtype: Any) -> Iterator[Case]:
-        ends = PROBE_LENGTH * 3 // 4, PROBE_LENGTH * 3 // 4 + 1, PROBE_LENGTH
-        yield draw_tensors([(1, PROBE_LENGTH, heads, head_size) for heads in (4, 2, 2)], dtype), [ends]
-
-    fused, portable = (partial(attend, is_fused=each) for each in (True, False))
+def _describe_packed(head_size: int, has_window: bool, max_length: int) -> FusedOperator:
+    """Return one comparison for all of CANN's kernels that these settings can select. None depends on the layout."""
+    list_cases = partial(_list_packed_cases, head_size, has_window, max_length)
     limit = NOTHING if head_size in HEAD_SIZES else Reason.of("fused_head_size", size=head_size)
-    return FusedOperator("attention", fused, portable, list_cases, HALF_PRECISIONS, limit=limit)
+    return FusedOperator("attention", _attend_packed, _attend_portably, list_cases, HALF_PRECISIONS, limit=limit)
+
+
+def _list_packed_cases(head_size: int, has_window: bool, max_length: int, dtype: Any) -> Iterator[Case]:
+    """Yield grouped heads on documents of several lengths. A call whose documents fit the window does not use it."""
+    lengths = [max(MIN_PROBE_LENGTH, min(max_length, PROBE_LENGTH))]
+    if max_length >= LONG_DOCUMENT:
+        lengths.append(LONG_PROBE_LENGTH)
+    bands = (False, True) if has_window else (False,)
+    for length, is_band in product(lengths, bands):
+        inputs = draw_tensors([(1, length, heads, head_size) for heads in (4, 2, 2)], dtype)
+        yield inputs, [(length * 3 // 4, length * 3 // 4 + 1, length), length // 4 if is_band else None]
+    if max_length >= LARGE_CALL_DOCUMENT:
+        inputs = draw_tensors([(1, PROBE_LENGTH, heads, head_size) for heads in (2, 1, 1)], dtype)
+        for is_band in bands:
+            window = PROBE_LENGTH // 4 if is_band else None
+            yield [], [*inputs, (LARGE_CALL_DOCUMENT, PROBE_LENGTH), window, LARGE_CALL_COPIES]
+
+
+def _attend_packed(q: Tensor, k: Tensor, v: Tensor, ends: Sequence[int], window: int | None, copies: int = 1) -> Any:
+    """With `copies` of the sample, return their smallest and largest results. The host then handles only one."""
+    attend = PackedAttention(q.shape[3], None, window, q.dtype)
+    if copies == 1:
+        return attend(q, k, v, ends)
+    all_ends = [copy * ends[-1] + end for copy in range(copies) for end in ends]
+    out = attend(*(ops.concat([x] * copies) for x in (q, k, v)), all_ends)
+    return mint.amin(out, 0, True), mint.amax(out, 0, True)
+
+
+def _attend_portably(q: Tensor, k: Tensor, v: Tensor, ends: Sequence[int], window: int | None, copies: int = 1) -> Any:
+    out = PackedAttention(q.shape[3], None, window)(q, k, v, ends)
+    return out if copies == 1 else (out, out)
 
 
 def _attend_with_mask(*inputs: Tensor) -> Tensor:
@@ -185,11 +221,14 @@ def _attend_blockwise(*inputs: Tensor) -> Tensor:
 
 
 def _list_masked_cases(dtype: Any) -> Iterator[Case]:
-    """Yield grouped heads on packed documents and on a sliding window."""
+    """Yield grouped heads on packed documents and on a sliding window, and then on a long sample."""
     tokens = np.arange(PROBE_LENGTH, dtype=np.int32)
     positions = Tensor(np.stack([tokens % (PROBE_LENGTH * 3 // 4), np.minimum(tokens, PROBE_LENGTH // 4)]))
     for size in MASKED_HEAD_SIZES:
         yield draw_tensors([(2, heads, PROBE_LENGTH, size) for heads in (2, 1, 1)], dtype), [positions]
+    length = LONG_DOCUMENT + 16
+    inputs = draw_tensors([(1, heads, length, MASKED_HEAD_SIZES[0]) for heads in (2, 1, 1)], dtype)
+    yield inputs, [Tensor(np.arange(length, dtype=np.int32)[None])]
 
 
 MASKED_ATTENTION = FusedOperator("attention", _attend_with_mask, _attend_blockwise, _list_masked_cases, HALF_PRECISIONS)

@@ -26,7 +26,7 @@ from workers.compute.device.arrays import (
 )
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.cells import get_own_parameters
-from workers.compute.operators.fused import Case, FusedOperator, OperatorSelector, draw_tensors
+from workers.compute.operators.fused import LONG_ROWS, Case, FusedOperator, OperatorSelector, draw_tensors
 from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator
 
 Weights = tuple[Tensor, ...]
@@ -247,9 +247,9 @@ def _run_portably(x: Tensor, weights: Weights, sizes: Sizes, gradient: Tensor) -
 
 def _list_cases(dtype: Any) -> Iterator[Case]:
     """Yield empty groups and unused rows, for widths like those of an expert and of both factors of an adapter."""
-    sizes = 0, 141, 1, 0, 50, 0
-    for outputs, inputs in (96, 200), (3, 200), (96, 3):
-        x, gradient = draw_tensors([(200, inputs), (200, outputs)], dtype)
+    for rows, outputs, inputs in (200, 96, 200), (200, 3, 200), (200, 96, 3), (LONG_ROWS + 59, 48, 32):
+        sizes = 0, rows - 59, 1, 0, 50, 0
+        x, gradient = draw_tensors([(rows, inputs), (rows, outputs)], dtype)
         yield [], [x, tuple(draw_tensors([(outputs, inputs)] * len(sizes), seed=2)), sizes, gradient]
 
 

@@ -10,13 +10,13 @@ from mindspore import Tensor, ops
 
 from workers.compute.device.arrays import copy_tensor, upload, view_tensor
 from workers.compute.internals.adam_kernel import Coefficients, update_in_place
-from workers.compute.operators.fused import Case, FusedOperator
+from workers.compute.operators.fused import LONG_ROWS, Case, FusedOperator
 
 Kernel = Callable[[Tensor, Tensor, Tensor, Tensor], None]
 """Updates a weight and its two moments, given these and the gradient."""
 UNBIASED_STEP = 2.0**40
 """The fused kernel's own bias correction is 1 at this step, for any float32 beta below 1."""
-CASE_SHAPES = (), (8, 1031)
+CASE_SHAPES = (), (LONG_ROWS + 1, 7)
 CASE_COEFFICIENTS = Coefficients(step_size=0.5, beta1=0.9, beta2=0.95, eps=0.1, decay_factor=0.8)
 """Large values, so that each term has a visible effect on the weight."""
 

@@ -3,6 +3,7 @@
 Heads keep the shape (samples, length, heads, head size), which the fused kernels take without a transpose.
 """
 
+import inspect
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -84,9 +85,11 @@ class FusedRotary(nn.Cell):  # type: ignore[misc]
 class DocumentAttention(nn.Cell):  # type: ignore[misc]
     """Attends within each document."""
 
-    def __init__(self, ctx: "Context", config: Config, window: int | None) -> None:
+    def __init__(self, ctx: "Context", config: Config, window: int | None, max_length: int) -> None:
         super().__init__()
-        self.attend = ctx.PackedAttention(config.head_dim, config.attention_scale, window)
+        is_known = "max_length" in inspect.signature(ctx.PackedAttention).parameters  # not to a host of 0.4.0
+        options = {"max_length": max_length} if is_known else {}
+        self.attend = ctx.PackedAttention(config.head_dim, config.attention_scale, window, **options)
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, documents: Documents) -> Tensor:
         return self.attend(queries, keys, values, documents[1])

@@ -178,7 +178,8 @@ def create_head_operators(scope: Scope, rotary_tables: RotaryTables, window: int
     config = scope.config
     if scope.is_ascend:
         rotary = ascend.FusedRotary(ctx, config.head_dim, rotary_tables)
-        return (rotary, rotary), ascend.DocumentAttention(ctx, config, window), (ascend.keep_axes, ascend.keep_axes)
+        attend = ascend.DocumentAttention(ctx, config, window, max(rotary_tables))
+        return (rotary, rotary), attend, (ascend.keep_axes, ascend.keep_axes)
     create_attend = ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
     rotaries = [RotaryHeads(config.head_dim, rotary_tables) for _ in "qk"]
     return rotaries, create_attend(scale=config.attention_scale), (SwapAxes(), SwapAxes())
