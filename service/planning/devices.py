@@ -25,6 +25,11 @@ class DeviceSpec:
     """Whether the node is a point-to-point mesh, where a subset of the devices gets only its share of `near`."""
     source: str = ""
 
+    @property
+    def is_npu(self) -> bool:
+        """Whether it is the Ascend device of devices.json, possibly with another amount of memory."""
+        return self.source == devices()["910B"].source
+
     @classmethod
     def of_fields(cls, raw: object) -> Self:
         """Validate a device description. Raises ValueError with a message meant to follow the file name."""

@@ -78,7 +78,7 @@ def _best(model: Transformer, spread: Spread, cluster: ClusterSpec, search: Sear
     cuts = list(_cuts(model, spread, cluster, search, ways)) or [Cut.even(model, spread.stages, ways[-1])]
     timed = [(step_seconds(model, spread, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
-    memory = needs(model, spread, cut)
+    memory = needs(model, spread, cut, cluster.device.is_npu)
     return ParallelismPlan(spread, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
@@ -111,7 +111,7 @@ def stages_of(
     hop = hop_seconds(model, spread, cluster) * runs
     for way, recompute in enumerate(ways):
         per_layer = layer_seconds(model, spread, recompute, cluster)
-        count_bytes = build_stage_memory(model, spread, recompute, runs)
+        count_bytes = build_stage_memory(model, spread, recompute, runs, cluster.device.is_npu)
         for stage in range(spread.stages):
             empty_bytes = count_bytes(stage, 0)
             one_layer_bytes = count_bytes(stage, 1)

@@ -21,6 +21,9 @@ WEIGHT = 2
 GRADIENT = 4
 ADAM = 12
 STATE = WEIGHT + GRADIENT + ADAM
+WORKSPACE_BYTES = 116 << 20
+WORKSPACE_BYTES_PER_FEATURE = 288 << 10
+"""The tiles and the reserve of CANN's largest kernel for attention's gradient, and what each feature of a head adds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,13 @@ def count_feed_forward_bytes(model: Transformer) -> float:
     return (6 if model.gated else 4) * model.active_inner + 4 * model.sparse_share * model.experts.active * model.hidden
 
 
+def count_workspace_bytes(model: Transformer, spread: Spread) -> float:
+    """Return the largest workspace of an NPU's kernels. Attention's gradient sums its three results in float32."""
+    per_token = GRADIENT * (model.head * (model.heads + 2 * model.groups) + 8 * model.heads)
+    sums = spread.samples * model.length * per_token / spread.tensor
+    return sums + WORKSPACE_BYTES + WORKSPACE_BYTES_PER_FEATURE * model.head
+
+
 def count_in_flight(spread: Spread, stage: int, runs: int = 1) -> float:
     """Return a stage's peak number of in-flight micro-batches."""
     ahead = spread.stages - stage
@@ -120,28 +130,29 @@ def count_in_flight(spread: Spread, stage: int, runs: int = 1) -> float:
 
 
 def build_stage_memory(
-    model: Transformer, spread: Spread, recompute: Recompute, runs: int
+    model: Transformer, spread: Spread, recompute: Recompute, runs: int, is_npu: bool = False
 ) -> Callable[[int, int], float]:
     """Return the bytes that a device needs, as a function of its stage and layer count. The search calls it often."""
     saved = activation_bytes(model, spread, recompute)
     recomputed = activation_bytes(model, spread, "none") - saved  # the layer being recomputed
+    backward = recomputed + (count_workspace_bytes(model, spread) if is_npu else 0.0)
     # With weight sharding: two layers or the output head while they are gathered, and their 16-bit gradients.
     gathered = 2 * WEIGHT * max(2 * model.of_layer, model.table) / spread.tensor if spread.weights > 1 else 0.0
 
     def count_bytes(stage: int, layers: int) -> float:
         logits = 6 * spread.samples * model.length * model.words / spread.tensor if stage == spread.stages - 1 else 0.0
         activations = count_in_flight(spread, stage, runs) * layers * saved
-        return STATE * count_parameters(model, spread, stage, layers) + activations + gathered + max(recomputed, logits)
+        return STATE * count_parameters(model, spread, stage, layers) + activations + gathered + max(backward, logits)
 
     return count_bytes
 
 
-def needs(model: Transformer, spread: Spread, cut: Cut) -> Needs:
+def needs(model: Transformer, spread: Spread, cut: Cut, is_npu: bool = False) -> Needs:
     """Return the memory breakdown of the most loaded device."""
     stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
     total, weights = max(
         (
-            build_stage_memory(model, spread, mode, cut.runs)(stage, layers),
+            build_stage_memory(model, spread, mode, cut.runs, is_npu)(stage, layers),
             count_parameters(model, spread, stage, layers),
         )
         for stage, (layers, mode) in stages

@@ -130,7 +130,7 @@ def plan_on_devices(
         _check_choice("--recompute", recompute, dict.fromkeys(RECOMPUTE))
     ways = tuple(way for way in RECOMPUTE if recompute in ("", way))
     clusters = {"direct": replace(cluster, host=None), "host": cluster}
-    if transport == "hccl" or cluster.device.source == devices()[NPU].source:
+    if transport == "hccl" or cluster.device.is_npu:
         clusters["hccl"] = replace(cluster, host=HcclPath())
     found = [each for spread in spreads(model, count, batch) for each in shard_spread(spread, cluster.device.each)]
     candidates = plan_spreads(model, clusters[transport], found, SEARCHES[search], ways)

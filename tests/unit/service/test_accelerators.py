@@ -114,6 +114,18 @@ def test_stage_recomputes_only_if_memory_requires_it() -> None:
     assert needed == sorted(needed, reverse=True)
 
 
+def test_an_npu_recomputes_when_its_workspace_would_not_fit() -> None:
+    model = Transformer(layers=4, hidden=1024, heads=8, words=100, length=4096, flash=True)
+    needed = memory(model, Spread(1, 1, 1, 1, 1), Cut.even(model, 1, "none"))
+    found = {}
+    for name in "A100", "910B":
+        device = replace(devices()[name], memory=(needed + 100e6) / USABLE_MEMORY_SHARE)
+        [plan] = plans(model, replace(on_a100(), device=device), 1, 1, ways=("none", "full"))
+        found[name] = plan.fits, plan.cut.recompute, plan.needs.total - memory(model, plan.spread, plan.cut)
+    workspace = pytest.approx(211e6, rel=0.01)
+    assert found == {"A100": (True, ("none",), 0), "910B": (True, ("full",), workspace)}
+
+
 def run_plan(tmp_path: Path, config: object, *argv: str) -> tuple[int, str]:
     path = tmp_path / "config.json"
     path.write_text(json.dumps(config))
