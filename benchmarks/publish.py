@@ -18,7 +18,7 @@ from benchmarks.report import Json, format_cell, format_runs, judge_result, load
 ROOT = Path(__file__).parent.parent
 FIRST = ("llm", "blocks", "step", "layouts", "reduce", "checkpoint", "memory", "recovery", "hang", "rescale", "restart")
 """The order of the first sections. The others follow alphabetically."""
-ON_REQUEST = ("compress", "environments", "false_alarms", "scheduler", "soak")
+ON_REQUEST = ("compress", "environments", "false_alarms", "last_release", "scheduler", "soak")
 """Benchmarks that `make bench` omits by default."""
 OWN_PAGE = ("operators",)
 """Benchmarks whose table is a reference page."""

@@ -206,7 +206,8 @@ def _change(
     return Change(name, max(0.0, stall), gap, seconds["form"], seconds["copy"], redone)
 
 
-def _list_cases() -> Iterator[tuple[str, Callable[..., list[Change]], Path, Json]]:
+def list_cases() -> Iterator[tuple[str, Callable[..., list[Change]], Path, Json]]:
+    """Yield each job's name, the function that changes it, its code and its spec."""
     gpt = {"params": read_spec(GPT)["params"], "shard_batch": 1}
     large = {"params": LARGE}
     yield "digits", rescales, DIGITS, {}
@@ -237,7 +238,7 @@ def main() -> int:
     )
     report = Report("rescale", columns, figures={"bytes a second": rate})
     with running(cpus=4) as service:
-        cases = {(name, code, make): partial(make, service, code, **spec) for name, make, code, spec in _list_cases()}
+        cases = {(name, code, make): partial(make, service, code, **spec) for name, make, code, spec in list_cases()}
         found = alternate(cases, count_rounds(chosen.full))
     shares = {}
     for (name, code, _), rounds in found.items():

@@ -76,17 +76,17 @@ def environment_of(code: Path) -> dict[str, str]:
 
 
 @contextmanager
-def running(cpus: int) -> Iterator[Service]:
-    """Start a service, and stop it on exit, error or interrupt."""
+def running(cpus: int, tree: Path = ROOT) -> Iterator[Service]:
+    """Start a service from a source tree, and stop it on exit, error or interrupt."""
     with _at_interrupts(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="muster-bench-") as folder:
         home = Path(folder)
         try:
-            run_cli(home, "up", "--cpus", str(cpus))
+            run_cli(home, "up", "--cpus", str(cpus), tree=tree)
             with Client.of_home(home) as client:
                 yield Service(home, client)
         finally:
             with _at_interrupts(signal.SIG_IGN):  # a second Ctrl-C must not abort the shutdown
-                run_cli(home, "down")
+                run_cli(home, "down", tree=tree)
 
 
 @contextmanager
@@ -101,11 +101,11 @@ def _at_interrupts(do: Any) -> Iterator[None]:
             signal.signal(number, usual)
 
 
-def run_cli(home: Path, *words: str) -> str:
+def run_cli(home: Path, *words: str, tree: Path = ROOT) -> str:
     """Run a `muster` command, and return its standard output. Raises RuntimeError if it fails."""
-    paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))  # CANN adds its packages
+    paths = os.pathsep.join(filter(None, [str(tree), os.environ.get("PYTHONPATH")]))  # CANN adds its packages
     environment = os.environ | {"MUSTER_HOME": str(home), "PYTHONPATH": paths}
-    command = [sys.executable, "-m", "api.cli", *words]
+    command = [sys.executable, "-P", "-m", "api.cli", *words]
     ended = subprocess.run(command, env=environment, check=False, capture_output=True, text=True)
     if ended.returncode:
         raise RuntimeError(f"muster {' '.join(words)} exited with code {ended.returncode}: {ended.stderr[-2000:]}")
