@@ -93,7 +93,7 @@ def test_the_cluster_page_charts_what_the_reconciler_recorded(site, locale):
     assert card.locator(".chart").evaluate(ends) == [[1, 1], [1, 1], [2, 2]]
 
 
-def test_a_marker_between_two_points_lies_on_the_curve(site):
+def test_markers_lie_on_the_curve_and_do_not_hide_it(site):
     page = site.open(site.bench.user, f"/jobs/{store_failed_job(site.bench, 0.002)}", "en")
     expect(page.locator(".chart .plotly")).to_have_count(2)
     points = [{"step": step, "mean": y, "min": y, "max": y, "non_finite": {}} for step, y in ((10, 9), (20, 1))]
@@ -103,3 +103,8 @@ def test_a_marker_between_two_points_lies_on_the_curve(site):
     eventually(lambda: page.locator(".chart").evaluate_all(read) == [5])
     page.get_by_label("Log scale").check()
     eventually(lambda: page.locator(".chart").evaluate_all(read) == pytest.approx([3]))
+
+    line["marks"] = [{"step": 12, "kind": kind, "text": kind} for kind in ["lost"] * 30 + ["branch"]]
+    page.evaluate("async line => (await import('/static/charts.js')).drawCurves({ a: [line], b: [line] })", line)
+    count = "charts => charts.flatMap(chart => chart.data).filter(({ x }) => x[0] === 12).map(({ x }) => x.length)"
+    assert page.locator(".chart").evaluate_all(count) == [31, 1], "only the first chart has many failures' markers"

@@ -110,10 +110,15 @@ def pretrain_page(request: Request) -> HTMLResponse:
     return render_page(request, "pretrain", recipe=finetune_options)
 
 
+@cache
+def _list_static_files() -> dict[str, Path]:
+    return {path.name: path for path in (WEB / "static").iterdir()}
+
+
 @files.get("/static/{name}")
-def static(name: str) -> FileResponse:
+async def static(name: str) -> FileResponse:
     """Serve a static file. Browsers keep Plotly for a day, because it is large."""
-    paths = {path.name: path for path in (WEB / "static").iterdir()}
+    paths = _list_static_files()
     if name not in paths:
         raise Problem(404, Reason.of("file_not_found", file=name[:80]))
     return FileResponse(

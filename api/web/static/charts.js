@@ -19,12 +19,14 @@ const MARKERS = {
 export const TONES = ["accent", "warn", "plum", "busy", "bad", "ink", "idle", "good"];
 /** @type {[unit: string, seconds: number][]} */
 const UNITS = [["day", 86400], ["hour", 3600], ["minute", 60], ["second", 1]];
-/** Beyond this many markers, vertical lines would hide the curve, so only the symbols are drawn. */
+/** More markers would hide a curve. They then have smaller symbols and no vertical lines, and only the first chart has all. */
 const MAX_DRAWN_MARKS = 30;
 /** Up to this many, the points of a metric that is not reported at every step are drawn as dots. */
 const MAX_DOTS = 100;
 /** Where non-finite values are marked, as a fraction of the chart's height. */
 const NON_FINITE_HEIGHTS = { inf: 0.96, nan: 0.5, "-inf": 0.04 };
+/** Short numbers always fit below a chart, so Plotly need not measure them, which forces a layout for each. */
+const NUMERIC_AXIS = { automargin: false, tickangle: 0, ticklabeloverflow: "allow" };
 const charts = new Map();
 // Adding a chart makes the others narrower: each is redrawn in its new width.
 const hasNewWidth = (chart) => chart.clientWidth > 0 && Math.abs(Number(chart.querySelector(".main-svg")?.getAttribute("width")) - chart.clientWidth) >= 1;
@@ -100,7 +102,7 @@ export function draw(name, make) {
   const grid = { gridcolor: color("line"), zeroline: false, automargin: true };
   const layout = {
     // If the labels need wider margins, Plotly draws the chart twice.
-    margin: { l: 52, r: 12, t: 12, b: 44 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
+    margin: { l: 64, r: 12, t: 12, b: 44 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
     font: { color: color("soft") }, hoverlabel: { align: "left", namelength: -1 }, hovermode,
     xaxis: { ...grid, title: { text: axis }, ...xaxis }, yaxis: { ...grid, type: isLog ? "log" : "linear", exponentformat: "e", ...yaxis },
     ...(traces.some((trace) => trace.yaxis) ? { yaxis2: { overlaying: "y", range: [0, 1], fixedrange: true, visible: false } } : {}),
@@ -151,7 +153,7 @@ function curve(line, scale, { isAlone, index, ceiling }) {
     {
       x: kept.map((mark) => scale.of(line, mark.step)), y: near.map((value) => value && Math.min(value, ceiling)), mode: "markers", hovertemplate: "%{text}<extra></extra>",
       text: kept.map((mark) => wrapText(`${words.step} ${mark.step}: ${mark.text}`)),
-      marker: { size: 12, color: kept.map((mark) => color(MARKERS[mark.kind].tone)), symbol: kept.map((mark) => MARKERS[mark.kind].symbol), line: { width: 1.5, color: isAlone ? color("card") : ink } },
+      marker: { size: kept.length > MAX_DRAWN_MARKS ? 7 : 12, color: kept.map((mark) => color(MARKERS[mark.kind].tone)), symbol: kept.map((mark) => MARKERS[mark.kind].symbol), line: { width: 1.5, color: isAlone ? color("card") : ink } },
     },
     ...markNonFinite(line, scale, isAlone ? color("bad") : ink),
   ];
@@ -215,13 +217,19 @@ function annotate(lines, scale) {
   };
 }
 
+/** Return a line without its membership changes, if it has many. */
+function dropManyMarks(line) {
+  return line.marks.length > MAX_DRAWN_MARKS ? { ...line, marks: line.marks.filter(({ kind }) => ["anomaly", "branch"].includes(kind)) } : line;
+}
+
 /** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job.
  * A line with a `kind` is an "ancestor", which precedes its job's line, or a "source", which may have `branchSteps`. */
 export function drawCurves(metrics, titleOf = (name) => name) {
   const isComparison = countJobs(Object.values(metrics).flat()) > 1;
   const ordered = Object.entries(metrics).sort(([one], [other]) => compareMetrics(one, other));
   ordered.forEach(([name]) => chartFor(titleOf(name)));  // first, so that each chart is drawn in its final width
-  for (const [name, lines] of ordered) {
+  for (const [place, [name, all]] of ordered.entries()) {
+    const lines = place ? all.map(dropManyMarks) : all;
     draw(titleOf(name), () => {
       const scale = scaleOf(lines);
       const isAlone = lines.length === 1;
@@ -231,7 +239,7 @@ export function drawCurves(metrics, titleOf = (name) => name) {
       const fit = view.clipsSpikes ? fitWithoutSpikes(lines) : null;
       return {
         traces: lines.flatMap((line, index) => curve(line, scale, { isAlone, index: hasAncestors ? 0 : index, ceiling: fit?.ceiling ?? Infinity })),
-        axis: scale.axis, summary, isLog: view.isLog, legend: hasLegend ? lines : [], yaxis: fit ? { range: fit.range } : undefined,
+        axis: scale.axis, xaxis: NUMERIC_AXIS, summary, isLog: view.isLog, legend: hasLegend ? lines : [], yaxis: fit ? { range: fit.range } : undefined,
         ...(isComparison ? {} : annotate(lines, scale)),
       };
     });
@@ -256,7 +264,7 @@ export function drawThroughput(generations, job, metrics) {
   if (!last) return;
   const { axis, size } = chooseTimeAxis(windows.at(-1).end);
   draw(words.throughput, () => ({
-    axis, summary: formatNumber(last.rate), yaxis: { rangemode: "tozero" }, traces: [{
+    axis, xaxis: NUMERIC_AXIS, summary: formatNumber(last.rate), yaxis: { rangemode: "tozero" }, traces: [{
       x: windows.flatMap(({ begin, end }) => [begin / size, end / size]), y: windows.flatMap(({ rate }) => [rate, rate]),
       customdata: windows.flatMap(({ ranks }) => [ranks, ranks]), mode: "lines", line: { color: color("busy"), width: 2 },
       hovertemplate: `${words.rate}: %{y:.3g}<br>${words.ranks}: %{customdata}<extra></extra>`,

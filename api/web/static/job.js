@@ -26,7 +26,7 @@ const ENDED_POLL_SECONDS = 5;
 let job = null, isGone = false, isQuiet = false, lastEventId = 0, generations = [], drills = [], profiles = [], hasCheckpoint = false;
 const anomalies = [];
 let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]", formatsKey = null;
-let hasAllEvents = false, announceHistory = null;
+let hasCurves = false, hasAllEvents = false, announceHistory = null;
 /** Resolves once the charts can have their markers, which come from the generations and the events. */
 const historyLoaded = new Promise((resolve) => { announceHistory = resolve; });
 
@@ -105,22 +105,39 @@ async function checkBaseline(drill) {
   return both.some((each) => each === null || TERMINAL.includes(each.phase) && !each.result) ? { ...drill, equals_twin: null, isIncomparable: true } : drill;
 }
 
+async function refreshGenerations() {
+  generations = (await request(`${path}/generations`)).items;
+}
+
+async function refreshDrills() {
+  drills = await Promise.all((await request(`${path}/drills`)).items.map(checkBaseline));
+}
+
+async function refreshProfiles() {
+  profiles = (await request(`${path}/profiles`)).items;
+  await showProfile(profiles, path);
+}
+
+/** Fetch the new events, and then whatever they may have changed. */
+async function fetchEvents() {
+  const { items } = await request(`${path}/events?after=${lastEventId}&limit=${MAX_EVENTS}`);
+  const mayHaveChanged = (kind) => !lastEventId || items.some((item) => item.kind === kind);
+  await Promise.all([
+    (items.length || !generations.length) && refreshGenerations(),
+    (drills.length || mayHaveChanged("DRILL")) && refreshDrills(),
+    (profiles.some((item) => !item.ended) || mayHaveChanged("PROFILE")) && refreshProfiles(),
+  ]);
+  return items;
+}
+
 async function refreshDetails() {
   const wasOver = isOver();
-  const parts = [`events?after=${lastEventId}&limit=${MAX_EVENTS}`, "ranks", "newcomers", "checkpoints?deleted=false"];
-  const [events, ranks, newcomers, checkpoints] = await Promise.all(parts.map((part) => request(`${path}/${part}`)));
-  if (events.items.length || !generations.length) generations = (await request(`${path}/generations`)).items;
-  if (!lastEventId || drills.length || events.items.some((item) => item.kind === "DRILL")) {
-    drills = await Promise.all((await request(`${path}/drills`)).items.map(checkBaseline));
-  }
-  if (!lastEventId || profiles.some((item) => !item.ended) || events.items.some((item) => item.kind === "PROFILE")) {
-    profiles = (await request(`${path}/profiles`)).items;
-    await showProfile(profiles, path);
-  }
-  append(byId("events"), events.items.map(eventOf), MAX_EVENTS);
-  anomalies.push(...markAnomalies(events.items));
-  lastEventId = events.items.at(-1)?.id ?? lastEventId;
-  hasAllEvents = events.items.length < MAX_EVENTS;
+  const parts = ["ranks", "newcomers", "checkpoints?deleted=false"];
+  const [events, ranks, newcomers, checkpoints] = await Promise.all([fetchEvents(), ...parts.map((part) => request(`${path}/${part}`))]);
+  append(byId("events"), events.map(eventOf), MAX_EVENTS);
+  anomalies.push(...markAnomalies(events));
+  lastEventId = events.at(-1)?.id ?? lastEventId;
+  hasAllEvents = events.length < MAX_EVENTS;
   announceHistory();
   showRanks([...ranks.items, ...newcomers.items], generations, isScript());
   await refreshAdvice(ranks.items);
@@ -218,9 +235,10 @@ async function refreshCurves() {
 
 async function refreshCharts() {
   const wasOver = isOver();
-  await refreshSources(job);
+  if (hasCurves) await refreshSources(job);  // otherwise, `begin` has just loaded them
   showSummary(job, drills);
   await refreshCurves();
+  hasCurves = true;
   return wasOver && hasAllEvents ? "done" : null;
 }
 

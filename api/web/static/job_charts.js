@@ -1,16 +1,29 @@
 // The charts of the job page: one per metric with the ancestors' curves, and one per kind of metric for the sources.
 
 import { words } from "./i18n.js";
-import { isResultMetric, request } from "./muster.js";
+import { ApiError, el, isResultMetric, request } from "./muster.js";
 import { byName, drawCurves, drawThroughput, keepCharts } from "./charts.js";
 import { marks, stepClock } from "./history.js";
 import { listAncestors, markBranches, prependInherited, refreshRelatives } from "./relatives.js";
 import { groupBySource, selectSources, showSources, splitMetric, titleSourceChart } from "./sources.js";
+import { siteUrl } from "./urls.js";
 import { view } from "./view.js";
 
 /** In a job that reads token datasets, these are a constant and a straight line. */
 const TOKEN_COUNTS = ["tokens", "tokens_trained"];
-let loaded = {}, shown = null, titles = [];
+let loaded = {}, shown = null, titles = [], plotlyLoaded = null;
+
+/** Run Plotly's script once. That blocks the page for a while, so it starts when the API is already busy with the metrics. */
+function loadPlotly() {
+  plotlyLoaded ??= new Promise((resolve, reject) => {
+    const onerror = () => {
+      plotlyLoaded = null;
+      reject(new ApiError({ status: 0, detail: words.offline }));
+    };
+    document.head.append(el("script", { src: siteUrl("/static/plotly.min.js"), onload: resolve, onerror }));
+  });
+  return plotlyLoaded;
+}
 
 /** Return the lines of each metric that belongs to no source. Before its first step, a branch shows its ancestors' results. */
 function listCurves(job, metrics, line, ancestors) {
@@ -48,7 +61,7 @@ export async function refreshSources(job) {
 export async function loadCurves(job) {
   const query = selectSources();
   const points = request(`/v1/jobs/${encodeURIComponent(job.id)}/metrics?buckets=400&${query}`);
-  const [{ items }] = await Promise.all([points, refreshRelatives(job, query)]);
+  const [{ items }] = await Promise.all([points, refreshRelatives(job, query), loadPlotly()]);
   if (query === selectSources()) loaded = byName(items);  // otherwise, a later call has the user's new choice
 }
 
