@@ -50,8 +50,8 @@ from workers.host.process import folder_of, mark_of
 
 REPORT_WAIT_SECONDS = 0.5
 """Long-poll duration of a report call. If nothing changes, the response carries only the training progress."""
-MAX_REPORTS_PER_SECOND = 256
-"""The routine report calls of one job. Each costs the controller CPU time, so a larger job has longer polls."""
+MAX_REPORTS_PER_SECOND = 100
+"""The routine report calls of one job. Each costs 1 to 2 ms of CPU time, so a larger job has longer polls."""
 UNREACHABLE_SECONDS = 2.5
 """Additional wait after the long poll before a host counts as unreachable (not necessarily dead)."""
 UNRESPONSIVE_AFTER_CALLS = 3
