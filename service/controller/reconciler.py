@@ -305,8 +305,10 @@ class Reconciler:
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
             self._forget_past_hosts(after.snapshot, seen)
+        effects = required_effects(after.snapshot, seen, self._stores.jobs.term)
+        self._send_commands(effects)  # first, because the ranks may be waiting for their plan
         self._status.show_ranks(after.snapshot, seen)
-        self._apply(required_effects(after.snapshot, seen, self._stores.jobs.term), after.snapshot, now)
+        self._apply(effects, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
         self._queue.add_at(job, decision.requeue_time, _choose_resync_time(after.snapshot, now))
@@ -322,13 +324,17 @@ class Reconciler:
         if not keep.issuperset(seen.hosts):
             self._cluster.forget(snapshot.job.id, keep)
 
+    def _send_commands(self, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, SendCommand):
+                self._cluster.send_command(HostName(effect.job, effect.number), effect.command)
+
     def _apply(self, effects: Sequence[Effect], snapshot: Snapshot, now: datetime) -> None:
+        """Apply the effects that are not commands."""
         ends = []
         launches = []
         for effect in effects:
             match effect:
-                case SendCommand(job, number, command):
-                    self._cluster.send_command(HostName(job, number), command)
                 case SealLineage(job, generation, reported):
                     write = partial(seal, self._stores.storage, job, generation, reported)
                     done = self._stores.tasks.poll(job, "seal", generation, write)
