@@ -21,11 +21,12 @@ from scipy.stats import wilcoxon
 
 from benchmarks import recovery, rescale
 from benchmarks.repeats import alternate
-from benchmarks.report import Report, format_runs, median, options
+from benchmarks.report import Report, create_parser, format_runs, median
 from benchmarks.service import Json, Service, running
 from service.settings import ROOT
 from tests.migrations.releases import LATEST, extract_release
 
+BENCHMARKS = ("recovery", "rescale")
 SIGNIFICANCE = 0.05
 ROUNDS = 2
 FULL_ROUNDS = 6
@@ -86,7 +87,9 @@ def compare_releases(
 
 def main() -> int:
     """Compare both benchmarks."""
-    chosen = options(__doc__)
+    parser = create_parser(__doc__)
+    parser.add_argument("--only", choices=BENCHMARKS, nargs="+", default=BENCHMARKS, help="compare only these")
+    chosen = parser.parse_args()
     columns = ("benchmark", "job", "pairs", "this tree, s", f"{LATEST}, s", "median difference, s")
     report = Report("last_release", columns)
     random.seed(1)
@@ -97,7 +100,8 @@ def main() -> int:
             compileall.compile_dir(released / package, quiet=2)
         with running(cpus=4) as ours, running(cpus=4, tree=released) as theirs:
             services = {"this tree": ours, LATEST: theirs}
-            for benchmark, jobs in list_jobs(chosen.full).items():
+            for benchmark in chosen.only:
+                jobs = list_jobs(chosen.full)[benchmark]
                 compare_releases(report, benchmark, jobs, services, FULL_ROUNDS if chosen.full else ROUNDS)
     return report.end(chosen.check)
 

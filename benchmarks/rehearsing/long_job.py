@@ -16,7 +16,7 @@ from benchmarks.rehearsing.ray_calls import measure_ray_calls
 from benchmarks.rehearsing.simulated_cluster import NODE_NPUS
 from benchmarks.rehearsing.simulated_job import STEP, STEP_SECONDS, compute_loss
 from benchmarks.rehearsing.simulated_service import Json, SimulatedService, simulating
-from benchmarks.report import Report, median
+from benchmarks.report import Report, format_runs, median
 from service.cluster.names import HostName
 from tests.postgres import running
 from workers.common.storage.lineage import Checkpoint, read_lineage
@@ -201,6 +201,8 @@ class Rehearsal:
         """An encoded report of a training rank."""
         self.observed_hosts = 0
         """The hosts of the job that the first controller remembers at its end."""
+        self.failover_seconds = 0.0
+        """The new controller's CPU time until its first plan. It also loads the jobs, and collects their backlog."""
         self.seconds = 0.0
         """The time from the job's first generation to its last step."""
 
@@ -224,7 +226,9 @@ class Rehearsal:
         self.observed_hosts = len(service.cluster.observe(service.job))
         inspect()
         fail_over(service)
+        first = len(service.regroups)
         service.wait_for_ranks(size.ranks)
+        self.failover_seconds = service.regroups.pop(first)
         while service.training.step < size.steps:
             service.train_to_checkpoint()
         self.seconds = (service.training.moved_at - began).total_seconds()
@@ -316,10 +320,11 @@ def report_rehearsal(report: Report, rehearsal: Rehearsal) -> None:
     report.row(LEVEL, f"{name}: longest pass, CPU seconds", service.longest_pass)
     cores = max(sample.cores for sample in rehearsal.samples)
     report.goal(f"{name}: controller at most {MAX_CORES} cores, without Ray's calls", cores, cores <= MAX_CORES)
-    seconds = max(service.regroups)
-    report.goal(
-        f"{name}: a regroup takes at most {MAX_REGROUP_SECONDS:g} s of CPU", seconds, seconds <= MAX_REGROUP_SECONDS
-    )
+    report.row(LEVEL, f"{name}: a regroup, CPU seconds", format_runs(service.regroups))
+    longest = {"a regroup": max(service.regroups), "a failover up to its first plan": rehearsal.failover_seconds}
+    for what, seconds in longest.items():
+        text = f"{name}: {what} takes at most {MAX_REGROUP_SECONDS:g} s of CPU"
+        report.goal(text, seconds, seconds <= MAX_REGROUP_SECONDS)
     for text, found, is_right in rehearsal.check_final_state():
         report.goal(f"{name}: {text}", found, is_right)
 
@@ -384,6 +389,7 @@ def rehearse(report: Report, url: str, size: Size) -> Rehearsal:
 
 def measure(report: Report) -> None:
     """Rehearse a short job on many ranks, and then the long job."""
+    gc.freeze()  # as the controller and the API do after their imports
     with running() as server:
         measure_latency(report, server.fresh())
         report_ray_calls(report, rehearse(report, server.fresh(), WIDE))
