@@ -85,8 +85,12 @@ class JobOptions:
         Option(
             "Training",
             ("Micro-batch size", "Micro-batch 大小"),
-            ("sequences per forward pass", "每次前向计算的序列数"),
+            (
+                "sequences per forward pass; on NPUs, the default grows for short sequences in a large batch",
+                "每次前向计算的序列数；在 NPU 上，若序列较短且全局批较大，默认值会自动增大",
+            ),
             minimum=1,
+            in_pretraining={"help": ("sequences per forward pass", "每次前向计算的序列数")},
         ),
     ] = None
     seed: Annotated[int, Option("Training", ("Seed", "随机种子"), ("random seed", "决定初始化和样本顺序"))] = 0

@@ -5,9 +5,10 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from api.finetune.isolation import MAX_RECORDS
 from api.finetune.model_checks import CheckedModel, check_model
 from api.finetune.pretrain_checks import check_pretraining
-from api.finetune.report import Message, Report, Span, refusing
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Message, Report, Span, refusing
 from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -67,12 +68,28 @@ def _check_training(
     return report.model_copy(update={"notes": notes, "trained_parameters": parameters})
 
 
+def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Preview | None = None) -> int:
+    """Return how many of the longest samples have at most MAX_MICRO_BATCH_TOKENS.
+
+    A dry run reads more records than the service, so the data counts only if both read all of it.
+    """
+    if model.config.experts:  # the load-balancing loss depends on the samples that share a micro-batch
+        return 1
+    length = params.length
+    if found and found.is_complete and found.counts.records + found.counts.skipped < MAX_RECORDS:
+        length = found.counts.length
+    sequences = 2 if select_objective(params).select_text_options(model.vocab_size, 1).get("pairs") else 1
+    return max(1, MAX_MICRO_BATCH_TOKENS // (sequences * length))
+
+
 def _check_data(
     spec: JobFields, params: Params, model: CheckedModel, files: Mapping[str, Path], max_records: int | None
 ) -> Report:
     held_out = [params.validation_data] if params.validation_data else []
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
-        return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
+        notes = [Message.of(Reason.of("finetune_data_unchecked"))]
+        size = _find_max_micro_batch_size(params, model)
+        return Report(revision=model.revision, notes=notes, max_micro_batch_size=size)
     with refusing("data"):
         batch = spec.micro_batch_count * spec.shard_batch
         options = select_objective(params).select_text_options(model.vocab_size, batch)
@@ -89,6 +106,7 @@ def _check_data(
         counts=asdict(found.counts),
         skipped=dict(found.skipped),
         notes=[Message.of(note) for note in (*found.notes, *extent)],
+        max_micro_batch_size=_find_max_micro_batch_size(params, model, found),
     )
 
 

@@ -10,6 +10,9 @@ from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.recipes.finetune.options import OptionError
 
+MAX_MICRO_BATCH_TOKENS = 2048
+"""The most tokens, with padding, that a default micro-batch of several samples has."""
+
 
 class Message(BaseModel):
     """An English message. `parts` holds its code and arguments, for translation."""
@@ -78,6 +81,8 @@ class Report(BaseModel):
     notes: list[Message] = []
     trained_parameters: int | None = None
     """The model's size, if all of it is trained."""
+    max_micro_batch_size: int | None = None
+    """In fine-tuning, the most samples that a micro-batch on an NPU gets by default."""
     plan: Plan | None = None
     """Only for pretraining."""
 

@@ -54,6 +54,7 @@ class RecipeRequest(Section):
     command: ClassVar[str]
     if TYPE_CHECKING:  # the generated fields that code reads by name
         global_batch_size: int | None = None
+        micro_batch_size: int | None = None
         device: str | None = None
         precision: str | None = None
         optimizer_sharding: int | None = None
@@ -198,6 +199,17 @@ def _add_device_options(spec: Json, device: str, precision: str) -> Json:
     return spec
 
 
+def count_model_copies(fields: JobFields) -> int:
+    """Return the data-parallel model copies at the job's maximum size, each of which needs a micro-batch."""
+    fields = _drop_automatic_layout(fields)
+    return fields.computing(fields.max_ranks) // fields.layout.model_parallel
+
+
+def _drop_automatic_layout(fields: JobFields) -> JobFields:
+    """Return the fields without `layout: auto`, which adapts to any rank count."""
+    return fields.model_copy(update={"layout": Layout()}) if fields.layout.choice == "auto" else fields
+
+
 def _fit_batch_size(request: RecipeRequest, spec: Json) -> Json:
     """Give each rank a micro-batch. The batch size changes the result, so only a default that fails is raised."""
     size = rename_aliases(spec).get("shard_batch")
@@ -206,9 +218,8 @@ def _fit_batch_size(request: RecipeRequest, spec: Json) -> Json:
     fields = read_fields(spec)
     if fields is None:
         return spec
-    if fields.layout.choice == "auto":  # it adapts to any rank count
-        fields = fields.model_copy(update={"layout": Layout()})
-    copies = fields.computing(fields.max_ranks) // fields.layout.model_parallel
+    copies = count_model_copies(fields)
+    fields = _drop_automatic_layout(fields)
     # The spec accepts copies that only hold a shard of the optimizer state, and so did an override of its layout.
     needs_micro_batches = request.optimizer_sharding is not None or fields.layout.weights > 1
     is_accepted = not needs_micro_batches and fields.busy_ranks >= fields.ranks.most

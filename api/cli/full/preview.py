@@ -13,6 +13,7 @@ from api.client import Client, MusterError, NotReachable, locate_pretraining
 from api.finetune.devices import CHOSEN_FIELDS, check_precision, choose_device
 from api.finetune.kept_checkpoints import explain_planned_size
 from api.finetune.memory import check_npu_memory
+from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
 from api.finetune.preflight import run_preflight
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.finetune.report import Refusal
@@ -47,7 +48,7 @@ def preview_locally(options: Json) -> Json:
     spec = build_spec(request)
     choice = _complete_spec(request, spec, explain_batch_size(request, spec), Client.resolve_finetune)
     limit = None if spec["params"].get("skip_bad_records") else DRY_RUN_RECORDS  # to list every line that the job skips
-    return _check_spec(choice, files, limit)
+    return _check_spec(request, choice, files, limit)
 
 
 def preview_pretraining_locally(model: str, sources: list[str] | None, options: Json) -> Json | None:
@@ -58,7 +59,7 @@ def preview_pretraining_locally(model: str, sources: list[str] | None, options: 
     spec = build_pretraining_spec(request)
     choice = _complete_spec(request, spec, explain_pretraining(request, spec), Client.resolve_pretrain)
     try:
-        return _check_spec(choice, files, None)
+        return _check_spec(request, choice, files, None)
     except Refusal as error:
         if choice.is_from_service and kinds_in(error.reason) & {*PATH_DEPENDENT, "hub_no_folder"}:
             return None
@@ -86,21 +87,23 @@ def _complete_spec(
         return ResolvedSpec(choice.spec, [*choice.notes, *notes, _explain_no_answer(error)], is_from_service=False)
     fields = JobFields.model_validate({name: answer["spec"][name] for name in (*PLACEHOLDERS, *CHOSEN_FIELDS)})
     chosen = fields.model_dump(include=set(CHOSEN_FIELDS), exclude_defaults=True)
-    return ResolvedSpec(spec | chosen, answer["warnings"], is_from_service=True)
+    return ResolvedSpec(
+        keep_micro_batch(request, spec, answer["spec"]) | chosen, answer["warnings"], is_from_service=True
+    )
 
 
-def _check_spec(resolved: ResolvedSpec, files: dict[str, Path], max_records: int | None) -> Json:
+def _check_spec(
+    request: RecipeRequest, resolved: ResolvedSpec, files: dict[str, Path], max_records: int | None
+) -> Json:
     draft = SpecDraft.of(resolved.spec | {"bundle": PLACEHOLDERS["bundle"], "data": None})
     if draft.errors:
         raise ValueError(format_errors(draft.errors))
     hub = read_hub_access(os.environ | read_hub_variables())
     report = run_preflight(draft.fields, files, hub, max_records, SourceAccess(variables=os.environ))
     why = check_npu_memory(draft.fields, report, None)
-    return {
-        "spec": resolved.spec,
-        "preview": report.model_dump(),
-        "warnings": [*resolved.warnings, *explain_planned_size(draft.fields, report.plan), *filter(None, [why])],
-    }
+    sized = choose_micro_batch(request, resolved.spec, report)
+    notes = [*sized.notes, *explain_planned_size(draft.fields, report.plan), *filter(None, [why])]
+    return {"spec": sized.spec, "preview": report.model_dump(), "warnings": [*resolved.warnings, *notes]}
 
 
 def _explain_no_answer(error: Exception) -> Reason:

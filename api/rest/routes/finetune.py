@@ -12,6 +12,7 @@ from api.finetune.devices import Choice, check_precision, choose_device, explain
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.kept_checkpoints import explain_planned_size
 from api.finetune.memory import check_npu_memory, find_npu_memory
+from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.finetune.report import Refusal, Report
 from api.finetune.request import FinetuneRequest, Json, RecipeRequest, build_spec, explain_batch_size, read_fields
@@ -84,7 +85,7 @@ def finetune(
     """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it.
 
     The first `warnings` name the device, the precision and the batch size that were chosen. With `preflight=false`,
-    the model and the data are not checked, and `preview` is empty.
+    the model and the data are not checked, `preview` is empty, and the default micro-batch size is 1 on NPUs too.
     """
     if dry_run:
         skip_audit_log(by.request)
@@ -145,6 +146,10 @@ def _submit_request(
         report = Report()
     else:
         report = check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
+        with refusing_options():
+            sized = choose_micro_batch(request, choice.spec, report)
+        draft = SpecDraft.of(sized.spec | {"bundle": digest})
+        notes = [*notes, *sized.notes]
     memory_notes = _check_memory(draft.fields, report, back)
     submitted = submit_draft(draft, back, by, attempt.is_dry_run, attempt.key)
     sizes = [
@@ -166,21 +171,26 @@ def _submit_request(
 def _complete_spec(
     request: RecipeRequest, spec: Json, back: Backend, caller: Principal, first_attempt: str | None
 ) -> Choice:
-    """Choose the device. A retried request and a resumed job keep theirs, although the cluster may have changed."""
+    """Choose the device. A retried request and a resumed job keep the earlier choices, whatever has changed since."""
     fields = read_fields(spec)
     if fields is None:
         return Choice(spec)
     if first_attempt:
-        return keep_device(request, spec, first_attempt, back.queries.job(first_attempt)["spec"])
+        return _keep_choices(request, spec, first_attempt, back)
     if fields.start_from is not None:
         job = fields.start_from.job
         source = back.queries.heads([job]).get(job)
         if source is None or not caller.can_see(source.team):  # admission reports it
             return Choice(spec)
-        return keep_device(request, spec, job, back.queries.job(job)["spec"])
+        return _keep_choices(request, spec, job, back)
     with suppress(Problem):  # admission reports it with the other errors
         return choose_device(request, spec, Supply.load(back), resolve_team(caller, fields.team))
     return Choice(spec)
+
+
+def _keep_choices(request: RecipeRequest, spec: Json, job: str, back: Backend) -> Choice:
+    earlier = back.queries.job(job)["spec"]
+    return keep_device(request, keep_micro_batch(request, spec, earlier), job, earlier)
 
 
 def _check_memory(spec: JobFields, report: Report, back: Backend) -> list[Reason]:

@@ -10,7 +10,9 @@ from api import client
 from api.cli.__main__ import app
 from api.cli.full import preview
 from api.finetune.devices import check_precision, choose_device
+from api.finetune.micro_batch import choose_micro_batch
 from api.finetune.preflight import run_preflight
+from api.finetune.report import Report
 from api.finetune.request import FinetuneRequest, build_spec, explain_batch_size, read_fields
 from api.rest.routes import finetune
 from service.admission.supply import Supply
@@ -19,9 +21,11 @@ from service.control.state.teams import Team
 from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import write_chats, write_model
+from tests.unit.api.bench import SPEC
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobSpec
 from workers.common.wire.devices import DeviceStatus
+from workers.common.wire.hub_access import HubAccess
 
 REQUEST = {"model": "m", "data": ["/d.txt"]}
 CPU_NODE = Node("cpu", "cpu", {"CPU": 64}, labels={"cpu-type": "AMD EPYC"})
@@ -160,6 +164,58 @@ def test_an_overridden_batch_size_is_refused_with_the_value_to_use(override):
         build_spec(FinetuneRequest(**REQUEST, ranks=8, overrides=[override]))
 
 
+def choose_size(most, **options):
+    """Return the micro-batch size, the global batch size, and the codes of the notes without their prefix."""
+    request = FinetuneRequest(**REQUEST, **{"device": "npu"} | options)
+    choice = choose_micro_batch(request, build_spec(request), Report(max_micro_batch_size=most))
+    fields = read_fields(choice.spec)
+    codes = [code.removeprefix("finetune_micro_") for note in choice.notes for code in kinds_in(note)]
+    return fields.shard_batch, fields.micro_batch_count * fields.shard_batch, *codes
+
+
+@pytest.mark.parametrize(
+    ("most", "options", "expected"),
+    [
+        (2, {}, (1, 4)),
+        (16, {}, (1, 4, "batch_short")),
+        (16, {"ranks": 16}, (1, 16)),
+        (3, {"global_batch_size": 64}, (2, 64, "batch")),
+        (8, {"global_batch_size": 48, "ranks": 6}, (2, 48, "batch", "batch_short")),
+        (16, {"global_batch_size": 32, "weight_sharding": 8}, (4, 32, "batch")),
+        (8, {"overrides": ["global_batch_size=32", "tensor_parallel=2"]}, (4, 32, "batch")),
+        (8, {"global_batch_size": 32, "micro_batch_size": 1}, (1, 32)),
+        *((8, {"global_batch_size": 32, "overrides": [given]}, (1, 32)) for given in ("shard_batch=1", "shards=32")),
+        (8, {"global_batch_size": 32, "device": "cpu"}, (1, 32)),
+        (None, {"global_batch_size": 32}, (1, 32, "batch_unchecked")),
+    ],
+)
+def test_the_default_micro_batch_size_on_npus_follows_the_tokens(most, options, expected):
+    assert choose_size(most, **options) == expected
+
+
+def test_ranks_never_change_the_default_micro_batch_size():
+    assert {choose_size(8, global_batch_size=32, ranks=ranks)[0] for ranks in range(1, 9)} == {4}
+    with pytest.raises(ValueError, match=pattern("finetune_micro_batch_ranks", size=4, count=8, value=2)):
+        choose_size(8, global_batch_size=32, ranks=16)
+
+
+def test_the_longest_sample_bounds_the_micro_batch_size(tmp_path):
+    def check(model, data, **options):
+        request = FinetuneRequest(model=str(model), data=[str(data)], **options)
+        spec = build_spec(request)
+        fields = read_fields(spec).model_copy(update={"params": spec["params"]})
+        return run_preflight(fields, {str(data): data} if data.exists() else {}, HubAccess({}), None)
+
+    dense = write_model(tmp_path / "dense")
+    short = check(dense, write_chats(tmp_path / "chats.jsonl"))
+    assert short.max_micro_batch_size == 2048 // short.counts["length"] > 2
+    absent = tmp_path / "absent.jsonl"
+    assert check(dense, absent).max_micro_batch_size == 2
+    assert check(dense, absent, objective="dpo", length=256).max_micro_batch_size == 4
+    experts = {"model_type": "qwen3_moe", "num_experts": 2, "num_experts_per_tok": 1, "moe_intermediate_size": 8}
+    assert check(write_model(tmp_path / "sparse", **experts, num_key_value_heads=2), absent).max_micro_batch_size == 1
+
+
 def show_nodes(bench, *nodes):
     bench.lead().jobs.show_nodes(nodes, bench.now)
 
@@ -223,6 +279,24 @@ def test_a_retried_or_resumed_job_keeps_its_device_when_the_cluster_changes(benc
     assert get_device(moved) == (0, "fp16")
 
 
+@pytest.mark.parametrize("size", [1, 4])
+def test_a_retried_or_resumed_job_keeps_its_micro_batch_size(bench, monkeypatch, size):
+    def request(most, key=None, **options):
+        monkeypatch.setattr(finetune, "run_isolated", lambda *_: Report(max_micro_batch_size=most))
+        body = REQUEST | {"global_batch_size": 32, "steps": 9} | options
+        return bench.user.post("/v1/finetune", json=body, headers={"idempotency-key": key} if key else {}).json()
+
+    show_nodes(bench, npu_node("910B3"))
+    first = request(size, "key")
+    for name in "shards", "shard_batch":  # for the checkpoint
+        monkeypatch.setitem(SPEC, name, first["spec"][name])
+    bench.save(job := first["id"])
+    assert has_code("\n".join(first["warnings"]), "finetune_micro_batch") == (size > 1)
+    assert request(2, "key")["id"] == job
+    jobs = first, request(2, overrides=[f"start_from.job={job}"]), request(2)
+    assert [each["spec"]["shard_batch"] for each in jobs] == [size, size, 2]
+
+
 def test_a_local_dry_run_shows_the_choice_of_the_service(bench, tmp_path, monkeypatch):
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path / "absent"))
     files = write_model(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
@@ -236,6 +310,7 @@ def test_a_local_dry_run_shows_the_choice_of_the_service(bench, tmp_path, monkey
         sdk._http = bench.user
         monkeypatch.setattr(preview, "connect", lambda: sdk)
         output = CliRunner().invoke(app, command).output
+        assert "micro_batch_size: 2" in CliRunner().invoke(app, [*command, "--batch-size", "16"]).output
     assert "npu: 1" in output
     assert "compute: bf16" in output
     assert has_code(output, "finetune_npus_chosen", precision="bf16")

@@ -1,0 +1,72 @@
+"""The default micro-batch size of a fine-tuning job on NPUs, as pure functions of the request, the model and the data.
+
+The host launches the same kernels for any number of tokens, so a short micro-batch leaves the device idle. The size
+affects the weights. It therefore never depends on the ranks, and the stored spec has it.
+"""
+
+from api.finetune.devices import Choice
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Report
+from api.finetune.request import Json, RecipeRequest, count_model_copies, read_fields
+from workers.common.jobfolder.aliases import MICRO_BATCH
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields
+from workers.recipes.finetune.options import FINETUNE
+
+NODE_RANKS = 8
+"""A step keeps a multiple of this many micro-batches, so that it still divides evenly among a node's NPUs."""
+MIN_ADVISED_FACTOR = 4
+"""A note suggests a larger size if a micro-batch could have this many times its tokens."""
+
+
+def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Choice:
+    """Complete the spec of a new job. Raises ValueError if its ranks need more micro-batches than the default gives."""
+    fields = read_fields(spec)
+    if fields is None or not _has_default_size(request) or fields.resources.device != "npu" or fields.start_from:
+        return Choice(spec)
+    batch = _count_samples(fields)
+    # A default global batch size above NODE_RANKS was raised to give each rank one sample.
+    most = _find_size(batch, NODE_RANKS, batch) if request.has_batch_size else 1
+    if report.max_micro_batch_size is None:
+        return Choice(spec, (Reason.of("finetune_micro_batch_unchecked"),) if most > 1 else ())
+    size = _find_size(batch, NODE_RANKS, min(most, report.max_micro_batch_size))
+    copies = max(1, count_model_copies(fields))
+    fitting = _find_size(batch, copies, report.max_micro_batch_size)
+    if size > 1 and batch // size < copies:
+        raise ValueError(Reason.of("finetune_micro_batch_ranks", size=size, count=batch // size, value=fitting))
+    notes = []
+    if size > 1:
+        notes.append(Reason.of("finetune_micro_batch", size=size, tokens=MAX_MICRO_BATCH_TOKENS, count=batch // size))
+    if fitting > size and report.max_micro_batch_size >= MIN_ADVISED_FACTOR * size:
+        notes.append(Reason.of("finetune_micro_batch_short", size=size, value=fitting, count=batch // fitting))
+    return Choice(_set_size(spec, size) if size > 1 else spec, tuple(notes))
+
+
+def keep_micro_batch(request: RecipeRequest, spec: Json, earlier: Json) -> Json:
+    """Return a spec with the micro-batch size of an earlier job's, unless the request changes either batch size."""
+    fields = read_fields(spec)
+    size = earlier.get("shard_batch")
+    if fields is None or not _has_default_size(request) or size in (None, fields.shard_batch):
+        return spec
+    has_same_batch = _count_samples(fields) == (earlier.get("shards") or 0) * size
+    return _set_size(spec, size) if has_same_batch else spec
+
+
+def _has_default_size(request: RecipeRequest) -> bool:
+    is_given = request.micro_batch_size is not None or request.has_override(MICRO_BATCH, "shard_batch", "shards")
+    return request.command == FINETUNE and not is_given
+
+
+def _find_size(batch: int, count: int, most: int) -> int:
+    """Return the largest power of two up to `most` that divides a batch into a multiple of `count` micro-batches."""
+    size = 1
+    while 2 * size <= most and batch % (2 * size * count) == 0:
+        size *= 2
+    return size
+
+
+def _count_samples(fields: JobFields) -> int:
+    return fields.micro_batch_count * fields.shard_batch
+
+
+def _set_size(spec: Json, size: int) -> Json:
+    return {name: value for name, value in spec.items() if name != "shard_batch"} | {MICRO_BATCH: size}
