@@ -17,7 +17,7 @@ from tests.cann.traces import read_trace
 
 VERSION = "9.1.0"
 FAULTS = (
-    *("out_of_memory", "hang", "lost", "flip"),
+    *("out_of_memory", "hang", "lost", "flip", "unlisted"),
     *("wrong_results", "unrepeatable"),
     *("hccl_setup_fails", "hccl_setup_hangs", "hccl_flip", "abort_fails", "abort_hangs"),
 )
@@ -113,11 +113,13 @@ def create_node(
     device_folder=None,
     connect_timeout_s=0,
     socket_folder="",
+    in_container=False,
 ):
     """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node.
 
     `connect_timeout_s` replaces HCCL's connection timeout, which no variable can set below 140 seconds.
     HCCL's links cross network namespaces only with a `socket_folder`, whose path must be short.
+    With `in_container`, the driver applies its rule for containers to the device files.
     """
     home = Path(parent, "cann").resolve()  # MindSpore looks for this name in the library's path
     folder = home / "emulator"
@@ -128,6 +130,7 @@ def create_node(
         "memory_bytes": int(memory_gib * 2**30),
         "skip_above_bytes": SHAPES_ONLY_BYTES if shapes_only else 0,
         "device_folder": device_folder,
+        "container": int(in_container),
         "connect_timeout_s": connect_timeout_s,
         "socket_folder": socket_folder,
         "python": sys.executable,
@@ -143,7 +146,9 @@ def create_node(
     for each in folder / "faults", device_folder, *([folder / "traces"] if tracing else []):
         each.mkdir(parents=True, exist_ok=True)
     write_settings(folder, settings)
-    for name in "davinci_manager", "devmm_svm", "hisi_hdc", *(f"davinci{index}" for index in range(devices)):
+    # Locks on a device's `memory` and `processes` files stand in for the driver's accounting.
+    own_files = (f"{name}{index}" for name in ("davinci", "memory", "processes") for index in range(devices))
+    for name in "davinci_manager", "devmm_svm", "hisi_hdc", *own_files:
         (device_folder / name).touch()
     return Node(home)
 

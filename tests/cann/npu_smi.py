@@ -22,15 +22,22 @@ BOARD = """\
 PROCESS_HEADER = "| NPU     Chip              | Process id    | Process name             | Process memory(MB)      |"
 
 
-def read_usage(file, start=0, end=2**63 - 1):
-    """Return the bytes of device memory by process, which runtime/memory.cpp publishes as locks on the device file."""
+def read_locks(file, start=0, end=2**63 - 1):
+    """Return the process id and the length of each lock on a file. The id is 0 for a process of another namespace."""
     if start >= end:
-        return {}
+        return []
     request = FLOCK.pack(fcntl.F_WRLCK, 0, start, end - start, 0)
     kind, _, first, length, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, request))
     if kind == fcntl.F_UNLCK:
-        return {}
-    return read_usage(file, start, first) | {pid: length} | read_usage(file, first + length, end)
+        return []
+    return [*read_locks(file, start, first), (pid, length), *read_locks(file, first + length, end)]
+
+
+def read_usage(folder, index):
+    """Return the bytes of a device's memory that are in use, and those of each visible process that has opened it."""
+    with Path(folder, f"memory{index}").open() as memory, Path(folder, f"processes{index}").open() as processes:
+        sizes = read_locks(memory)
+        return sum(size for _, size in sizes), {pid: dict(sizes).get(pid, 0) for pid, _ in read_locks(processes) if pid}
 
 
 def describe_node(folder):
@@ -40,13 +47,13 @@ def describe_node(folder):
     devices = [HEADER, RULE]
     processes = [PROCESS_HEADER, RULE]
     for index in range(int(settings["devices"])):
-        with Path(settings["device_folder"], f"davinci{index}").open() as file:
-            usage = read_usage(file)
+        used, usage = read_usage(settings["device_folder"], index)
         health = "Critical" if (folder / "faults" / f"{index}.lost").exists() else "OK"
-        memory = f"{sum(usage.values()) >> 20:<5}/ {total}"
-        devices.append(f"| {index:<5} {name:<19} | {health:<13} | {'100.0       50                0    / 0':<51}|")
-        devices.append(f"| {0:<25} | 0000:C{index + 1:X}:00.0  | 0           0    / 0          {memory:<21}|")
-        devices.append(RULE)
+        memory = f"{used >> 20:<5}/ {total}"
+        if not (folder / "faults" / f"{index}.unlisted").exists():  # the tool skips a card without a physical id
+            devices.append(f"| {index:<5} {name:<19} | {health:<13} | {'100.0       50                0    / 0':<51}|")
+            devices.append(f"| {0:<25} | 0000:C{index + 1:X}:00.0  | 0           0    / 0          {memory:<21}|")
+            devices.append(RULE)
         rows = [f"| {index:<7} {0:<17} | {pid:<13} | {'python':<24} | {size >> 20:<24}|" for pid, size in usage.items()]
         processes += [*(rows or [f"| {f'No running processes found in NPU {index}':<95}|"]), RULE]
     return "\n".join(devices + processes)

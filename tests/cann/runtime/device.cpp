@@ -1,4 +1,5 @@
 // Devices and contexts, the node's settings, injected faults, errors and the trace.
+// Device numbers follow https://gitcode.com/cann/driver (pbl/uda) and the runtime's Runtime::GetVisibleDevices.
 #include <fcntl.h>
 #include <pthread.h>
 #include <unistd.h>
@@ -75,29 +76,76 @@ static bool has_fault(int device, const char *name) {
 
 bool has_fault(const char *name) { return has_fault(get_device(), name); }
 
-// Returns the node's index of each device that this process may use. The list ends at its first invalid entry.
-static std::vector<int> list_visible_devices() {
+static std::string locate_device_file(const std::string &name) { return read_setting("device_folder") + "/" + name; }
+
+static int open_device_file(const std::string &name, int mode = O_RDWR) {
+  std::string path = locate_device_file(name);
+  int file = open(path.c_str(), mode | O_CLOEXEC);
+  if (file < 0) throw Error{DRIVER_ERROR, "cannot open " + path + ": " + strerror(errno)};
+  return file;
+}
+
+// The driver's view of a process, which is fixed at its first call.
+struct DeviceTable {
+  pid_t owner = getpid();
+  bool is_in_container = read_setting("container") == "1";
+  std::vector<int> devices;  // the node's index of each of the driver's numbers
+};
+
+static DeviceTable build_device_table() {
+  DeviceTable table;
   int count = atoi(read_setting("devices").c_str());
+  if (count == 0) return table;
+  open_device_file("davinci_manager");  // it stays open, unlike the devices' own files
+  for (int index = 0; index < count; index++) {
+    std::string name = "davinci" + std::to_string(index);
+    if (access(locate_device_file(name).c_str(), table.is_in_container ? F_OK : W_OK) != 0) continue;
+    if (table.is_in_container) close(open_device_file(name, O_RDONLY));
+    table.devices.push_back(index);
+  }
+  if (table.devices.empty()) throw Error{DRIVER_ERROR, "the process may open no device"};
+  return table;
+}
+
+static const DeviceTable &get_device_table() {
+  static auto *table = new DeviceTable(build_device_table());
+  return *table;
+}
+
+// Returns the driver's numbers that the variable selects. It ends at its first invalid entry, and must ascend.
+static std::vector<int> list_visible_numbers(int count) {
   const char *visible = getenv("ASCEND_RT_VISIBLE_DEVICES");
-  std::vector<int> devices;
+  std::vector<int> numbers;
   if (!visible) {
-    for (int index = 0; index < count; index++) devices.push_back(index);
-    return devices;
+    for (int number = 0; number < count; number++) numbers.push_back(number);
+    return numbers;
   }
   std::istringstream entries(visible);
   for (std::string entry; std::getline(entries, entry, ',');) {
     bool is_number = !entry.empty() && entry.find_first_not_of("0123456789") == std::string::npos;
     if (!is_number || atoi(entry.c_str()) >= count) break;
-    devices.push_back(atoi(entry.c_str()));
+    if (!numbers.empty() && atoi(entry.c_str()) <= numbers.back()) return {};
+    numbers.push_back(atoi(entry.c_str()));
   }
+  return numbers;
+}
+
+// Returns the node's index of each device that this process may use.
+static std::vector<int> list_visible_devices() {
+  const char *visible = getenv("ASCEND_RT_VISIBLE_DEVICES");
+  if (visible && !*visible) return {};
+  const DeviceTable &table = get_device_table();
+  std::vector<int> devices = list_visible_numbers(table.devices.size());
+  // On a host, the kernel finds a table by process id. A forked child has none, and gets that of the whole node.
+  if (!table.is_in_container && table.owner != getpid()) return devices;
+  for (int &device : devices) device = table.devices[device];
   return devices;
 }
 
-static int open_device_file(const std::string &name) {
-  std::string path = read_setting("device_folder") + "/" + name;
-  int file = open(path.c_str(), O_RDWR | O_CLOEXEC);
-  if (file < 0) throw Error{DRIVER_ERROR, "cannot open " + path + ": " + strerror(errno)};
-  return file;
+// A lock puts this process into the process table of npu_smi.py until it exits.
+static void register_process(int device) {
+  struct flock own = {F_WRLCK, SEEK_SET, getpid(), 1, 0};
+  fcntl(open_device_file("processes" + std::to_string(device)), F_SETLK, &own);
 }
 
 static void open_device(int logical) {
@@ -109,8 +157,9 @@ static void open_device(int logical) {
   if (has_fault(device, "lost")) throw Error{LOST_HEARTBEAT, "the device does not respond"};
   if (opened_device == device && !is_forked) return;
   if (opened_device >= 0) throw Error{UNSUPPORTED, "the emulator gives a process one device, and none after a fork"};
-  for (const char *name : {"davinci_manager", "devmm_svm", "hisi_hdc"}) close(open_device_file(name));
-  device_file = open_device_file("davinci" + std::to_string(device));
+  for (const char *name : {"devmm_svm", "hisi_hdc"}) close(open_device_file(name));
+  device_file = open_device_file("memory" + std::to_string(device));
+  register_process(device);
   opened_device = device;
   pthread_atfork(nullptr, nullptr, [] { is_forked = true; });
   std::string trace = get_node_folder() + "/traces/" + std::to_string(getpid()) + ".jsonl";
@@ -126,10 +175,7 @@ API const char *aclrtGetSocName() {
 }
 
 API int aclrtGetDeviceCount(uint32_t *count) {
-  return guard([&](Lock &) {
-    *count = list_visible_devices().size();
-    if (*count) close(open_device_file("davinci_manager"));
-  });
+  return guard([&](Lock &) { *count = list_visible_devices().size(); });
 }
 
 API int aclrtSetDevice(int32_t device) {
