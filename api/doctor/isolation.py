@@ -1,24 +1,22 @@
-"""The acceptance check of `--isolation teams`: a process with a team's account and restrictions uses a device."""
+"""The acceptance check of `--isolation teams`: a process with a team's account and restrictions uses each device."""
 
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from api.doctor.errors import CheckFailed, CheckSkipped
-from api.doctor.processes import parse_findings
 from service.errors import Unsupported
-from service.install.isolation import check_isolation, describe_isolation
+from service.install.isolation import check_isolation, describe_isolation, describe_npu_limit
 from service.settings import Settings
+from workers.common.wire.findings import parse_findings
 from workers.isolation.config import Isolation
-
-OPERATOR = "matmul"
-REMEDY = "all users must be able to read the driver, the toolkit and the Python environment"
 
 
 def check_team_access(home: Path, run_as_team: Callable[[Mapping[str, str]], tuple[int, str, str]]) -> str:
-    """Compute on a device as a team. A machine that cannot isolate teams at all skips the check.
+    """Compute on each device as a team. A machine that cannot isolate teams at all skips the check.
 
-    `run_as_team` takes the isolation's variables, checks `OPERATOR`, and returns the exit code, output and log.
+    `run_as_team` takes the isolation's variables, runs the step `team`, and returns the exit code, output and log.
     """
     settings = Settings(home=home, isolation=Isolation())
     node = settings.node_isolation
@@ -30,9 +28,16 @@ def check_team_access(home: Path, run_as_team: Callable[[Mapping[str, str]], tup
         raise CheckSkipped(str(error)) from error
     finally:
         shutil.rmtree(node.folder, ignore_errors=True)
-    findings = {name: (passed, text) for name, passed, text in parse_findings(output)}
-    for name in ("device", OPERATOR):
-        passed, text = findings.get(name, (False, f"exited with code {code}"))
+    findings = parse_findings(output)
+    failed = defaultdict[str, list[str]](list)
+    for device, passed, why in findings:
         if not passed:
-            raise CheckFailed(f"a team's process cannot use the device ({text}); {REMEDY}", log)
-    return f"a team's process computed on the device ({describe_isolation(node)})"
+            failed[why].append(device)
+    if failed:
+        causes = (f"a team's process cannot use {', '.join(devices)}: {why}" for why, devices in failed.items())
+        raise CheckFailed("; ".join(causes), log)
+    if code:
+        raise CheckFailed(f"exited with code {code} after {len(findings)} device(s)", log)
+    tested = ", ".join(device for device, _, _ in findings)
+    passed_text = f"a team's process computed on {tested} ({describe_isolation(node)})"
+    return "; ".join(filter(None, (passed_text, describe_npu_limit())))

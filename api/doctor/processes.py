@@ -2,7 +2,6 @@
 
 import contextlib
 import ctypes
-import json
 import os
 import signal
 import subprocess
@@ -17,7 +16,6 @@ from service.install import lifetime
 from service.install.crash_logs import describe_crash_loop
 from service.install.home import prepare
 from service.settings import Settings
-from workers.common.wire.findings import Finding
 
 PR_SET_PDEATHSIG = 1
 START_TIMEOUT_SECONDS = 180.0
@@ -37,11 +35,6 @@ def run_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, timeout: 
         finally:
             _kill_group(process.pid)
     return process.returncode, output, errors
-
-
-def parse_findings(output: str) -> list[Finding]:
-    """Return the findings in a check's output, to which drivers print too."""
-    return [tuple(json.loads(line)) for line in output.splitlines() if line.startswith('["')]
 
 
 def _start_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, **streams: Any) -> subprocess.Popen[str]:

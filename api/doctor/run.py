@@ -17,9 +17,9 @@ from api.client import Client
 from api.doctor import hccl, training
 from api.doctor.errors import CheckFailed
 from api.doctor.hccl_records import Recorder
-from api.doctor.isolation import OPERATOR, check_team_access
+from api.doctor.isolation import check_team_access
 from api.doctor.jobs import Launcher
-from api.doctor.processes import PrivateService, parse_findings, run_module
+from api.doctor.processes import PrivateService, run_module
 from api.doctor.report import Report, Result
 from api.doctor.runner import CheckRunner
 from api.installation import describe_version
@@ -27,6 +27,7 @@ from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
+from workers.common.wire.findings import parse_findings
 from workers.common.wire.hccl import HcclStatus
 
 CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
@@ -232,7 +233,7 @@ class AcceptanceRun:
         return f"{len(findings)} findings without a failure" if findings else "no problem found"
 
     def _check_isolation(self) -> str:
-        run = partial(self._run_tool, "team", self._scratch, self._inventory["python"], OPERATOR)
+        run = partial(self._run_tool, "team", self._scratch, self._inventory["python"])
         return check_team_access(self._scratch / "isolated", lambda variables: run(**variables))
 
     def _start_service(self) -> str:

@@ -16,7 +16,9 @@ from service.install.secret_files import FILES
 from service.settings import ROOT, Settings
 from workers.common.errors import CannotIsolate
 from workers.common.storage.config import CONFIG_FILE, load_config
+from workers.isolation import leases
 from workers.isolation.config import NodeIsolation
+from workers.isolation.drivers import NPUS
 from workers.isolation.enter import find_landlock_version
 from workers.isolation.limits import enable_controllers
 from workers.isolation.sandbox import Sandbox, claim_folder, find_sandbox
@@ -63,10 +65,23 @@ def describe_isolation(node: NodeIsolation) -> str:
     return f"one uid per team; {landlock}; limits by {limits}"
 
 
+def describe_npu_limit() -> str:
+    """Return the boundary that Ascend's driver lacks on a node with several NPUs, or ""."""
+    count = len(list(leases.DEVICES.glob(NPUS)))
+    if count < 2:
+        return ""
+    return (
+        f"Ascend's driver cannot restrict a team to some of this node's {count} NPUs: each rank uses only its own, "
+        "but a team with a rank on one can open all; to separate teams, run a container for each NPU"
+    )
+
+
 def list_isolation_warnings(settings: Settings) -> Iterator[str]:
-    """Yield the settings that the operator must complete, because jobs keep the node's network access."""
+    """Yield what isolation leaves open on this machine, and the settings that the operator must complete."""
     if settings.isolation is None:
         return
+    if limit := describe_npu_limit():
+        yield limit
     s3 = load_config(settings.home / CONFIG_FILE)
     if s3 is not None and s3.instance_credentials:
         yield "jobs can get this machine's storage role from the metadata service, unless a firewall limits it to root"

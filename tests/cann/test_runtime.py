@@ -5,12 +5,17 @@ import multiprocessing
 import os
 import subprocess
 from ctypes import byref, c_size_t, c_void_p
+from datetime import timedelta
 
 import numpy as np
+import psutil
 import pytest
 
 from tests.cann.node import create_node
 from tests.cann.traces import Event, Trace
+from tests.messages import pattern
+from workers.common.errors import UnfitNode
+from workers.host.devices import wait_for_free_npu
 from workers.host.telemetry import parse_npu_smi
 
 # The first test compiles the emulator. A forked child uses none of the threads of pytest.
@@ -170,9 +175,10 @@ def test_memory_is_limited_and_npu_smi_shows_its_use_and_a_lost_device(acl):
     assert acl.aclrtSetDevice(0) == 0
     held = acl.create("aclrtMalloc", 10 * MIB, 0)
     assert acl.aclrtMalloc(byref(c_void_p()), 10 * MIB, 0) == OUT_OF_MEMORY
+    acl.node.inject("unlisted", device=0)
     acl.node.inject("lost", device=2)
     devices = parse_npu_smi(subprocess.check_output(["npu-smi", "info"], text=True))
-    assert [(each.health, each.memory_used) for each in devices] == [("ok", 0), ("ok", 10 * MIB), ("failed", 0)]
+    assert [(each.health, each.memory_used) for each in devices] == [("failed", None), ("ok", 10 * MIB), ("failed", 0)]
     assert acl.aclrtFree(held) == 0
     acl.create("aclrtMalloc", 10 * MIB, 0)
     acl.node.inject("out_of_memory", device=1)
@@ -200,6 +206,17 @@ def test_injected_faults_hang_a_stream_flip_a_bit_and_lose_the_device(acl):
 def test_a_process_needs_the_device_files(acl):
     (acl.node.home / "emulator/dev/hisi_hdc").unlink()
     assert acl.aclrtSetDevice(0) == DRIVER_ERROR
+
+
+@in_new_process()
+def test_only_npu_smi_shows_that_a_device_is_in_use(acl):
+    os.environ["ASCEND_RT_VISIBLE_DEVICES"] = "1"
+    assert [device.index for device in wait_for_free_npu(timedelta())] == [1]
+    assert acl.aclrtSetDevice(0) == 0
+    names = {os.path.basename(file.path) for file in psutil.Process().open_files()}
+    assert {name for name in names if name.startswith("davinci")} == {"davinci_manager"}
+    with pytest.raises(UnfitNode, match=pattern("refused_npu_busy", pid=str(os.getpid()), files="NPU 1")):
+        wait_for_free_npu(timedelta())
 
 
 @in_new_process(shapes_only=True)

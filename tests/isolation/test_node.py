@@ -1,27 +1,38 @@
 """A node's device access, limits and cleanup. Ordinary files stand in for devices and cgroups."""
 
+import errno
 import grp
 import os
 import shutil
+import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from api.cli.full.isolation_options import IsolationFlags
+from service.control.effects import work_of
 from service.control.health.nodes import close_mismatched
 from service.control.state.observation import Node
+from service.install.isolation import list_isolation_warnings
 from service.labels import ISOLATION_KEY
 from service.settings import ROOT, Settings
+from tests.builders import job
+from tests.cann.node import create_node
 from tests.eventually import eventually
 from tests.fakes.device_tools import install_tool, path_with
 from tests.isolation.installation import find_public_python, needs_root, public_folder, publish
 from tests.messages import has_code
+from workers.common.wire.protocol import decode, encode
+from workers.common.wire.reports import HostReport
 from workers.host import devices as host_devices
-from workers.host.team_server import run_as_team
+from workers.host.team_host import TeamHost
+from workers.host.team_server import find_device_access, run_as_team
+from workers.host.telemetry import read_usage
 from workers.isolation import drivers, enter, leases, limits
 from workers.isolation.config import Isolation, NodeIsolation
 from workers.isolation.processes import list_processes
@@ -40,6 +51,17 @@ def can_open(path, mode):
 print(os.environ["ASCEND_RT_VISIBLE_DEVICES"] + os.environ["CUDA_VISIBLE_DEVICES"])
 print(*(os.path.basename(path) for path in sys.argv[2:] if can_open(path, sys.argv[1])))
 """
+OPEN_NPU = """
+import ctypes, os, sys
+sys.stdin.readline()
+library = ctypes.CDLL("libascendcl.so")
+library.aclrtGetDeviceCount(ctypes.byref(ctypes.c_uint32()))
+if sys.argv[1:] == ["fork"] and os.fork():
+    sys.exit(os.wait()[1])
+print(library.aclrtSetDevice(0) == 0, os.getpid(), flush=True)
+sys.stdin.readline()
+"""
+"""The emulator's driver reads the device files when the first line arrives."""
 
 
 @pytest.fixture
@@ -70,7 +92,7 @@ def sleeping(box, mark):
 @needs_root
 def test_a_team_opens_only_the_devices_of_its_ranks(folder):
     teams = open_teams(folder)
-    devices = [folder / "davinci0", folder / "davinci1"]
+    devices = [folder / "nvidia0", folder / "nvidia1"]
     for device in devices:
         device.touch()
         device.chmod(0o666)
@@ -85,6 +107,103 @@ def test_a_team_opens_only_the_devices_of_its_ranks(folder):
     assert list_usable() == [devices[:1], devices[:1]]
     leases.end_lease(teams[0], "j-h1")
     assert list_usable() == [[], devices[:1]]
+
+
+@pytest.fixture
+def start_npu_rank(folder, monkeypatch, in_container):
+    """Return a function that leases device files on an emulated node with four NPUs, and starts a team's process."""
+    monkeypatch.setattr(leases, "DEVICES", folder / "dev")
+    node = create_node(folder, 4, tracing=False, device_folder=leases.DEVICES, in_container=in_container)
+    node.publish(find_public_python(), folder / "code")
+    monkeypatch.setenv("PATH", node.variables["PATH"])
+    monkeypatch.delenv("ASCEND_RT_VISIBLE_DEVICES", raising=False)
+    with ExitStack() as stack:
+
+        def start(box, mark, files, variables, *arguments):
+            leases.add_lease(box, mark, files)
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            command = find_public_python(), "-S", "-c", OPEN_NPU, *arguments
+            return stack.enter_context(start_as(box, *command, env=node.variables | variables, **pipes))
+
+        yield start
+
+
+def find_reached_npu(process):
+    """Let a process open its device, and return the NPU for which `npu-smi` then lists it."""
+    process.stdin.write("\n")
+    process.stdin.flush()
+    has_opened, pid = process.stdout.readline().split()
+    reached = [index for index, pids in read_usage("npu").processes.items() if int(pid) in pids]
+    assert len(reached) == (has_opened == "True")
+    return next(iter(reached), None)
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize("in_container", [False, True], ids=["host", "container"])
+def test_each_rank_of_two_teams_reaches_its_own_npu_while_leases_change(folder, start_npu_rank):
+    def start(box, device, *arguments):
+        access = find_device_access("npu", {"ASCEND_RT_VISIBLE_DEVICES": str(device)})
+        return start_npu_rank(box, f"j-h{device}", *access, *arguments)
+
+    one, other = open_teams(folder)
+    leases.add_lease(one, "k-h0", find_device_access("npu", {"ASCEND_RT_VISIBLE_DEVICES": "0"})[0])
+    last = start(one, 3)
+    foreign = start(other, 2)
+    leases.end_lease(one, "k-h0")
+    assert find_reached_npu(last) == 3
+    forked = start(one, 1, "fork")
+    first = start(other, 0)
+    assert [find_reached_npu(each) for each in (foreign, forked, first)] == [2, 1, 0]
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("in_container", "reached"), [(False, [2, 0]), (True, [None, None])], ids=["host", "container"]
+)
+def test_the_driver_cannot_keep_a_team_on_one_npu(folder, start_npu_rank, reached):
+    box, _ = open_teams(folder)
+    access = [str(leases.DEVICES / "davinci2")], {"ASCEND_RT_VISIBLE_DEVICES": "0"}
+    processes = [start_npu_rank(box, "j-h1", *access, mode) for mode in ("plain", "fork")]
+    assert [find_reached_npu(each) for each in processes] == reached
+
+
+@needs_root
+def test_a_team_without_an_npu_rank_opens_no_file_of_the_driver(folder):
+    one, other = open_teams(folder)
+    files = [folder / name for name in ("davinci0", "davinci1", *ASCEND_CONTROLS)]
+    for file in files:
+        file.touch()
+        file.chmod(0o666)
+    leases.add_lease(one, "j-h1", find_device_access("npu", {"ASCEND_RT_VISIBLE_DEVICES": "1"})[0])
+    assert [file for file in files if start_as(other, "test", "-r", file, "-o", "-w", file).wait() == 0] == []
+
+
+@pytest.mark.parametrize(
+    ("error", "code"), [(errno.EACCES, "isolation_npu_denied"), (errno.EBUSY, "isolation_npu_occupied")]
+)
+def test_no_rank_starts_if_its_team_cannot_open_another_npu(folder, monkeypatch, error, code):
+    def refuse(file, mode):
+        raise OSError(errno.EPERM if file.name == "davinci0" else error, "")  # a cgroup hides the first from root too
+
+    for name in ("davinci0", "davinci1"):
+        (folder / name).touch()
+    monkeypatch.setattr(drivers, "os", SimpleNamespace(**vars(os) | {"open": refuse}))
+    monkeypatch.setenv("HOME", str(folder))
+    root_end, team_end = socket.socketpair()
+    with root_end, team_end:
+        host = TeamHost(encode(replace(work_of(job(), 1, str(folder)), npu=1)), team_end)
+        failure = eventually(lambda: decode(HostReport, host.report(0, 0)).rank.failure)
+    assert has_code(failure.summary, code, file=".*davinci1")
+
+
+@pytest.mark.parametrize("count", [1, 8])
+def test_a_node_with_several_npus_says_that_teams_share_them(folder, count):
+    for number in range(count):
+        (folder / f"davinci{number}").touch()
+    warnings = list_isolation_warnings(Settings(home=folder, isolation=Isolation()))
+    assert any(f"{count} NPUs" in text for text in warnings) == (count > 1)
 
 
 @pytest.fixture
@@ -117,7 +236,7 @@ def create_devices(folder, names, gid=FOREIGN_GID):
 def test_a_rank_opens_its_npu_and_the_control_devices_of_a_foreign_group(folder, run_rank, gid):
     files = create_devices(folder, ["davinci4", "davinci10", *ASCEND_CONTROLS, "nvidiactl"], gid)
     (secret,) = create_devices(folder, ["token"], gid)
-    assert run_rank("npu", "1", "r+", [*files, secret]) == ["1", "davinci10", *ASCEND_CONTROLS]
+    assert run_rank("npu", "1", "r+", [*files, secret]) == ["1", "davinci4", "davinci10", *ASCEND_CONTROLS]
     assert run_rank("cpu", "", "r+", files) == [], "the access ends with the lease"
     entries = [
         entry for file in files[:-1] for entry in leases.ACL_ENTRY.iter_unpack(os.getxattr(file, leases.ACL)[4:])

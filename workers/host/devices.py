@@ -1,13 +1,14 @@
 """Accelerator device files, and waiting for a previous process to release an NPU.
 
-Tested only with mock device files, not on hardware.
+Tested with mock device files and an emulator, not on hardware.
 """
 
 import contextlib
+import math
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 
@@ -15,24 +16,51 @@ import psutil
 
 from workers.common.errors import UnfitNode
 from workers.common.messages.reason import Reason
-from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
-from workers.host.telemetry import DeviceAddress, locate_devices, resolve_device_ids
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus
+from workers.host.npu_table import list_npu_files, order_by_number
+from workers.host.telemetry import DeviceAddress, DeviceUsage, locate_devices, read_usage, resolve_device_ids
+from workers.isolation.drivers import GPUS, NPUS
 
 POLL_SECONDS = 0.5
-NPUS = "davinci[0-9]*"
-"""Glob for NPU device files."""
-DEVICE_FILES: Mapping[DeviceKind, str] = {"npu": NPUS, "gpu": "nvidia[0-9]*"}
+DEVICE_FILES: Mapping[DeviceKind, str] = {"npu": NPUS, "gpu": GPUS}
 GPU_RECORDS = Path("/proc/driver/nvidia/gpus")
+MAX_IDLE_GPU_BYTES = 1 << 30
+"""Monitoring tools keep a GPU's device file open, so a GPU counts as busy by its allocated memory."""
+MAX_IDLE_NPU_SHARE = 0.25
+"""A container cannot see the processes outside it, but it sees their HBM. An idle NPU uses up to a tenth."""
 
 
-def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Path = Path("/dev")) -> None:
-    """Wait until no process uses these NPUs any more. Raise UnfitNode if one still does after `limit`."""
-    wanted = list_device_files(visible, files)
+def wait_for_free_npu(limit: timedelta = timedelta(seconds=30)) -> Sequence[DeviceStatus]:
+    """Return the status of this process's NPU once it is free or has failed. Raise UnfitNode after `limit`."""
     until = time.monotonic() + limit.total_seconds()
-    while wanted and (found := next(find_users(wanted), None)) is not None:
+    while why := _explain_busy(usage := read_usage("npu")):
         if time.monotonic() > until:
-            raise UnfitNode(Reason.of("refused_npu_busy", pid=found, files=", ".join(sorted(wanted))))
+            raise UnfitNode(why)
         time.sleep(POLL_SECONDS)
+    return usage.devices
+
+
+def _explain_busy(usage: DeviceUsage) -> Reason | None:
+    """Return what uses a process's only NPU. Its device file cannot tell, because the driver does not keep it open."""
+    numbered = {device.index: device for device in usage.devices if device.index is not None}
+    if len(numbered) != 1:  # the tool has failed, or no variable names the NPU
+        return None
+    [(index, device)] = numbered.items()
+    if device.health == "failed":
+        return None
+    if pids := usage.processes.get(index):
+        return Reason.of("refused_npu_busy", pid=pids[0], files=f"NPU {index}")
+    if exceeds_idle_memory(device):
+        return Reason.of("refused_npu_allocated", device=f"NPU {index}", size=(device.memory_used or 0) >> 20)
+    return None
+
+
+def exceeds_idle_memory(device: DeviceStatus) -> bool:
+    """Return whether more memory is in use than on a free device. An Ascend 310's includes an operating system's."""
+    used = device.memory_used or 0
+    if device.kind == "gpu":
+        return used > MAX_IDLE_GPU_BYTES
+    return "310" not in device.model and used > MAX_IDLE_NPU_SHARE * (device.memory_total or math.inf)
 
 
 def count(names: str, visible: str | None, files: Path = Path("/dev")) -> int:
@@ -58,7 +86,7 @@ def list_device_files(visible: str, files: Path = Path("/dev"), kind: DeviceKind
             if minor := re.search(r"Device Minor:\s*(\d+)", (GPU_RECORDS / gpu.bus_id / "information").read_text()):
                 return {str(files / f"nvidia{minor[1]}")}
         visible = str(gpu.index)
-    device_files = sorted(files.glob(DEVICE_FILES[kind]), key=lambda file: (len(file.name), file.name))
+    device_files = list_npu_files(files) if kind == "npu" else sorted(files.glob(GPUS), key=order_by_number)
     return {
         str(device_files[int(number)])
         for number in visible.split(",")

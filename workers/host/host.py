@@ -4,7 +4,7 @@ import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -13,7 +13,7 @@ from workers.common.errors import ProgramError, StorageError, UnfitNode, WorkerE
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.release import RELEASE
 from workers.common.storage.retrying import DELAYS, RETRY_SECONDS
-from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults, is_simulated
+from workers.common.wire.devices import DeviceStatus, describe_faults, is_simulated
 from workers.common.wire.features import encode_host_report, list_features
 from workers.common.wire.protocol import (
     Command,
@@ -25,7 +25,7 @@ from workers.common.wire.protocol import (
     encode,
 )
 from workers.common.wire.reports import Failure, HostReport, RankReport, Record, Refused
-from workers.host.devices import wait_free
+from workers.host.devices import wait_for_free_npu
 from workers.host.disk_faults import attribute_failure, probe_job_disks
 from workers.host.hccl import may_use_hccl, read_node_status
 from workers.host.health import examine
@@ -161,9 +161,7 @@ class Host(ABC):
     def _check_node_health(self) -> None:
         """Run the node health check. Raise UnfitNode if it fails."""
         self._folder.mkdir(parents=True, exist_ok=True)
-        if self._work.npu == 1:  # a fraction may have other users, and so may a GPU's device file
-            wait_free(os.environ.get(VISIBLE_VARIABLES["npu"], ""))
-        devices = [] if self._work.device == "cpu" else read_devices([self._work.device])
+        devices = self._read_own_device()
         if fault := describe_faults(devices):
             raise UnfitNode(Reason.of("refused_node", why=fault))  # the host sees only its own device
         if may_use_hccl(self._work):
@@ -172,6 +170,11 @@ class Host(ABC):
         self._update_report(health=health)
         if health.wrong or health.apart:
             raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
+
+    def _read_own_device(self) -> Sequence[DeviceStatus]:
+        if self._work.npu == 1 and not is_simulated(os.environ):  # a fraction may have other users
+            return wait_for_free_npu()
+        return [] if self._work.device == "cpu" else read_devices([self._work.device])
 
     def _choose_cpus(self) -> None:
         """Decide the NUMA binding of a rank with an accelerator, and report it in the rank's log."""

@@ -7,11 +7,14 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
+from workers.common.errors import CannotIsolate
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import encode
 from workers.common.wire.reports import Record
 from workers.host.outbox import Outbox
 from workers.host.rank_host import RankHost
+from workers.isolation import leases
+from workers.isolation.drivers import explain_refused_npu
 
 MAX_TMPDIR_BYTES = 72
 
@@ -48,6 +51,8 @@ class TeamHost(RankHost):
 
     def _prepare_node(self) -> None:
         self._outbox = self._channel
+        if self._work.device == "npu" and (why := explain_refused_npu(leases.DEVICES)):
+            raise CannotIsolate(why)
         # Do not reuse the fork servers that an earlier team server started: they are in another Landlock domain.
         self._servers = replace(self._servers, folder=self._scratch / f"servers-{os.getppid()}")
         temporary = self._folder / "tmp"

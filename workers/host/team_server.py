@@ -24,6 +24,7 @@ from workers.host.output import Output
 from workers.host.packages.pip_config import read_settings
 from workers.isolation import leases
 from workers.isolation.config import NodeIsolation
+from workers.isolation.drivers import NPUS
 from workers.isolation.sandbox import Sandbox, open_sandbox
 
 PRIVATE_FOLDERS = (
@@ -41,9 +42,14 @@ TIMEOUT_SECONDS = 120.0
 
 
 def find_device_access(kind: DeviceKind, outer: Mapping[str, str]) -> tuple[set[str], dict[str, str]]:
-    """Return the files of a host's accelerator, and the visibility variable with which its team finds it."""
+    """Return the device files that a host's team needs, and the visibility variable with which it finds its device.
+
+    Ascend's driver needs the files of all NPUs, also to keep their numbers; see docs/decisions/isolation.md.
+    """
     if kind == "cpu" or (visible := outer.get(VISIBLE_VARIABLES[kind])) is None:
         return set(), {}
+    if kind == "npu":
+        return set(map(str, leases.DEVICES.glob(NPUS))), {VISIBLE_VARIABLES[kind]: visible}
     return list_device_files(visible, leases.DEVICES, kind), {VISIBLE_VARIABLES[kind]: identify_device(kind, visible)}
 
 

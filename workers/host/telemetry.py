@@ -7,14 +7,17 @@ tested with recorded output, not on hardware.
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceHealth, DeviceKind, DeviceStatus, read_cann_version
 from workers.host.hccl import decide_for_node
+from workers.host.npu_table import Chip, list_physical_ids, parse_table
 
+DEVICES = Path("/dev")
 TOOL_TIMEOUT_SECONDS = 10.0
 MAX_DETAIL_CHARACTERS = 200
 MIB = 1 << 20
@@ -26,6 +29,7 @@ NPU_HEALTH: Mapping[str, DeviceHealth] = {
     "unknown": "failed",
 }
 """`npu-smi` prints Warning for a minor alarm, and UNKNOWN for a device that is absent or did not start."""
+OMITTED_NPU = "missing from `npu-smi info`"
 ALARMED_NPU = "310B"
 """Developer boards with this chip, such as the Orange Pi AIpro, report Alarm permanently although they work."""
 GPU_FIELDS = (
@@ -43,6 +47,10 @@ GPU_QUERY_ERROR = "[Unknown Error]"
 """The value of a measurement that failed. Some working GPUs report it, so it is only a warning."""
 BUS_ID = re.compile(r"[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]", re.IGNORECASE)
 """A PCI address as in sysfs. `nvidia-smi` pads its domain to eight digits."""
+COMMANDS: Mapping[DeviceKind, tuple[str, ...]] = {
+    "npu": ("npu-smi", "info"),
+    "gpu": ("nvidia-smi", f"--query-gpu={','.join(GPU_FIELDS)}", "--format=csv,noheader,nounits"),
+}
 
 _abandoned: dict[str, subprocess.Popen[str]] = {}
 """Tools that timed out, by name. One that is blocked in the driver survives SIGKILL, and is not started again."""
@@ -68,6 +76,15 @@ class DeviceAddress:
     uuid: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class DeviceUsage:
+    """The visible accelerators of one kind, and what uses them."""
+
+    devices: Sequence[DeviceStatus]
+    processes: Mapping[int, Sequence[int]]
+    """The process ids that `npu-smi` lists for each NPU. They may belong to another pid namespace."""
+
+
 def discover_accelerators() -> dict[str, AcceleratorInfo]:
     """Return this node's accelerators by kind. A kind whose tool is missing or fails is left out."""
     known = [device for device in read_devices() if device.model]
@@ -86,7 +103,21 @@ def read_devices(
     kinds: Sequence[DeviceKind] = ("npu", "gpu"), timeout: float = TOOL_TIMEOUT_SECONDS
 ) -> list[DeviceStatus]:
     """Return the status of the visible accelerators. A tool that gives no devices yields one entry with its error."""
-    return [device for kind in kinds for device in _select_visible(_query(kind, timeout), kind, timeout)]
+    return [device for kind in kinds for device in read_usage(kind, timeout).devices]
+
+
+def read_usage(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> DeviceUsage:
+    """Return what `read_devices` does for one kind, and the processes, from a single run of the tool."""
+    text = _read_tool(COMMANDS[kind], timeout)
+    processes: dict[int, Sequence[int]] = {}
+    if kind == "npu":
+        physical_ids = list_physical_ids(DEVICES)
+        devices = parse_npu_smi(text, physical_ids)
+        processes = {index: chip.processes for index, chip in enumerate(parse_table(text, physical_ids).chips) if chip}
+    else:
+        devices = parse_nvidia_smi(text)
+    error = DeviceStatus(kind, None, detail=_shorten(f"{COMMANDS[kind][0]}: {text.strip() or 'no output'}"))
+    return DeviceUsage(_select_visible(devices or [error], kind, timeout), processes)
 
 
 def resolve_device_ids(kind: DeviceKind, ids: Sequence[str], timeout: float = TOOL_TIMEOUT_SECONDS) -> dict[str, int]:
@@ -106,8 +137,8 @@ def resolve_device_ids(kind: DeviceKind, ids: Sequence[str], timeout: float = TO
 def locate_devices(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> list[DeviceAddress]:
     """Return the addresses of all accelerators that the tool lists, visible or not. Empty if it fails."""
     if kind == "npu":
-        chips = _split_npu_rows(_read_tool(TOOLS[kind][0], timeout))
-        return [DeviceAddress(index, _find_bus_id(chip[1])) for index, (_, chip) in enumerate(chips)]
+        chips = parse_table(_read_tool(COMMANDS[kind], timeout), list_physical_ids(DEVICES)).chips
+        return [DeviceAddress(index, _find_bus_id(chip.second_row[1])) for index, chip in enumerate(chips) if chip]
     text = _read_tool(("nvidia-smi", "--query-gpu=index,uuid,pci.bus_id", "--format=csv,noheader"), timeout)
     rows = re.findall(r"^(\d+), (GPU-[\w-]+), (.*)", text, re.M)
     return [DeviceAddress(int(index), _find_bus_id(bus_id), uuid) for index, uuid, bus_id in rows]
@@ -115,7 +146,7 @@ def locate_devices(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> l
 
 def read_npu_firmware(timeout: float = TOOL_TIMEOUT_SECONDS) -> str:
     """Return the distinct firmware versions of the NPUs, joined with `+`. The rest of the output has serial numbers."""
-    cards = {card[0].split()[0] for card, _ in _split_npu_rows(_read_tool(TOOLS["npu"][0], timeout))}
+    cards = {str(chip.card) for chip in parse_table(_read_tool(COMMANDS["npu"], timeout)).chips if chip}
     boards = "\n".join(_read_tool(("npu-smi", "info", "-t", "board", "-i", card), timeout) for card in sorted(cards))
     return "+".join(sorted(set(re.findall(r"Firmware Version *: *(\S+)", boards)))) or "unknown"
 
@@ -129,27 +160,16 @@ def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
     return msgspec.msgpack.encode(devices)
 
 
-def parse_npu_smi(text: str) -> list[DeviceStatus]:
-    """Parse `npu-smi info`, which has two rows per chip. CANN numbers the chips in this order."""
+def parse_npu_smi(text: str, physical_ids: Sequence[int] = ()) -> list[DeviceStatus]:
+    """Parse `npu-smi info`, given the ids of the device files. An NPU that it omits has failed."""
     version = re.search(r"Version:\s*([^\s|]+)", text)
     driver = version[1] if version else ""
-    return [_parse_npu(index, driver, card, chip[2]) for index, (card, chip) in enumerate(_split_npu_rows(text))]
-
-
-def _split_npu_rows(text: str) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield each chip's two rows, each as three cells: names, health or bus id, and measurements."""
-    card: list[str] = []
-    for line in text.partition("Process id")[0].splitlines():
-        cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
-        if len(cells) < 3:
-            continue
-        *names, status, values = cells  # the Ascend 950's table has separate columns for the id and the name
-        row = [" ".join(names), status, values]
-        if card:
-            yield card, row
-            card = []
-        elif names[0][:1].isdecimal():
-            card = row
+    table = parse_table(text, physical_ids)
+    absent = [
+        DeviceStatus("npu", None, health="failed", detail=f"card {card} is {OMITTED_NPU}")
+        for card in table.absent_cards
+    ]
+    return [*(_parse_npu(index, driver, chip) for index, chip in enumerate(table.chips)), *absent]
 
 
 def _find_bus_id(text: str) -> str:
@@ -171,14 +191,11 @@ def parse_nvidia_smi(text: str) -> list[DeviceStatus]:
     return devices
 
 
-TOOLS: Mapping[DeviceKind, tuple[tuple[str, ...], Callable[[str], list[DeviceStatus]]]] = {
-    "npu": (("npu-smi", "info"), parse_npu_smi),
-    "gpu": (("nvidia-smi", f"--query-gpu={','.join(GPU_FIELDS)}", "--format=csv,noheader,nounits"), parse_nvidia_smi),
-}
-
-
-def _parse_npu(index: int, driver: str, card: Sequence[str], usage: str) -> DeviceStatus:
-    name, status, sensors = card
+def _parse_npu(index: int, driver: str, chip: Chip | None) -> DeviceStatus:
+    if chip is None:
+        return DeviceStatus("npu", index, health="failed", detail=OMITTED_NPU)
+    name, status, sensors = chip.first_row
+    usage = chip.second_row[2]
     model = " ".join(name.split()[1:])
     health = NPU_HEALTH.get(status.lower(), "unknown")
     if status.lower() == "alarm" and ALARMED_NPU in model:
@@ -235,12 +252,6 @@ def _parse_number(text: str, divisor: float = 1) -> float | None:
 
 def _shorten(text: str) -> str:
     return " ".join(text.split())[:MAX_DETAIL_CHARACTERS]
-
-
-def _query(kind: DeviceKind, timeout: float) -> list[DeviceStatus]:
-    command, parse = TOOLS[kind]
-    text = _read_tool(command, timeout)
-    return parse(text) or [DeviceStatus(kind, None, detail=_shorten(f"{command[0]}: {text.strip() or 'no output'}"))]
 
 
 def _read_tool(command: Sequence[str], timeout: float) -> str:

@@ -1,5 +1,6 @@
-"""The files of the accelerators' drivers and of CANN that a team's ranks need beside their own device's."""
+"""The files of the accelerators' drivers and of CANN that a team's ranks need."""
 
+import errno
 import grp
 import os
 import re
@@ -7,15 +8,36 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from workers.common.messages.reason import Reason
+
+NPUS = "davinci[0-9]*"
+GPUS = "nvidia[0-9]*"
 CONTROL_DEVICES = {
-    "davinci[0-9]*": ("davinci_manager", "devmm_svm", "hisi_hdc"),
-    "nvidia[0-9]*": ("nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"),
+    NPUS: ("davinci_manager", "devmm_svm", "hisi_hdc"),
+    GPUS: ("nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"),
 }
 """The files in /dev that every user of an accelerator opens, by the glob of the accelerators' own files."""
 DRIVER_GROUP = "HwHiAiUser"
 """Ascend's installer may restrict the driver's libraries to this group."""
 INSTALL_RECORD = Path("/etc/ascend_install.info")
 LOG_SETTINGS = "/var/log/npu/conf"
+
+
+def explain_refused_npu(folder: Path) -> Reason | None:
+    """Return why this process cannot open one of the NPUs' files, as the driver needs it to.
+
+    In a container, the driver would not start. On a host, it would renumber the others, and give a rank the wrong NPU.
+    """
+    for file in sorted(folder.glob(NPUS)):
+        try:
+            os.close(os.open(file, os.O_RDWR))
+        except OSError as error:
+            if error.errno == errno.EACCES:
+                return Reason.of("isolation_npu_denied", file=file)
+            if error.errno == errno.EBUSY:
+                return Reason.of("isolation_npu_occupied", file=file)
+            # Other errors, such as a device cgroup's, also hide the NPU from root, so the numbers agree.
+    return None
 
 
 def list_driver_groups() -> list[int]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from workers.data.cache import locked
 from workers.isolation.config import NodeIsolation
-from workers.isolation.drivers import CONTROL_DEVICES
+from workers.isolation.drivers import CONTROL_DEVICES, NPUS
 from workers.isolation.processes import TeamProcess, kill_processes, list_processes, measure_memory
 from workers.isolation.sandbox import NAME_FILE, Sandbox, list_sandboxes
 
@@ -74,7 +74,7 @@ def end_lease(box: Sandbox, mark: str) -> bool:
 def remove_device_entries(box: Sandbox) -> None:
     """Remove a temporary team from the devices' ACLs, in which its uid would otherwise stay until a reboot."""
     with lock_folder(Path(box.node.folder)):
-        for file in (file for names in CONTROL_DEVICES for file in DEVICES.glob(names)):
+        for file in (file for names in (*CONTROL_DEVICES, *CONTROL_DEVICES[NPUS]) for file in DEVICES.glob(names)):
             _set_access(file, {box.uid: None})
 
 
@@ -119,7 +119,9 @@ def _assign_devices(node: NodeIsolation) -> None:
             for file in files:
                 _set_access(Path(file), {uid: 0o6 if file in own else 0 for uid, own in held.items()})
             for control in (DEVICES / name for name in controls):
-                if _is_restricted(control):
+                if names == NPUS and control.exists():  # Ascend's driver reaches the NPUs through these files alone
+                    _set_access(control, {uid: 0o6 if files & own else 0 for uid, own in held.items()})
+                elif _is_restricted(control):
                     _set_access(control, {uid: 0o6 if files & own else None for uid, own in held.items()})
 
 

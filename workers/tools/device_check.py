@@ -1,20 +1,19 @@
 """The steps of `muster doctor --device` that need a host's view of the devices and of the job's Python.
 
 `python -m workers.tools.device_check inventory DEVICE PYTHON` prints the software and the devices as JSON.
-`... internals DEVICE PYTHON` and `... operators DEVICE PYTHON [OPERATOR...]` print one finding per line. `... team`
-is `operators` under the isolation that the environment names. This module must not import MindSpore, which would occupy
-a device.
+`... internals DEVICE PYTHON`, `... operators DEVICE PYTHON [OPERATOR...]` and `... speed ...` print one
+finding per line. `... team` computes on each device under the isolation that the environment names. This module must
+not import MindSpore, which would occupy a device.
 """
 
 import ctypes
 import json
-import math
 import os
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
@@ -22,22 +21,24 @@ import msgspec
 
 from workers.common.errors import WorkerError
 from workers.common.local_spec import assign_device
+from workers.common.messages.reason import Reason
 from workers.common.mindspore_versions import describe_untested
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, is_simulated, read_cann_version
+from workers.common.wire.findings import parse_findings, write_finding
 from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.cann import prepare_kernel_cache
-from workers.host.devices import find_users, list_device_files, list_visible
+from workers.host.devices import exceeds_idle_memory, find_users, list_device_files, list_visible
 from workers.host.environment import environment
 from workers.host.hccl import identify_machine
 from workers.host.interpreters import interpreter
 from workers.host.team_server import run_as_team
-from workers.host.telemetry import read_devices, read_npu_firmware, resolve_device_ids
-from workers.isolation.config import read_node_isolation
+from workers.host.telemetry import DeviceUsage, read_npu_firmware, read_usage, resolve_device_ids
+from workers.isolation import leases
+from workers.isolation.config import NodeIsolation, read_node_isolation
+from workers.isolation.drivers import explain_refused_npu
 
-MAX_IDLE_GPU_BYTES = 1 << 30
-"""Monitoring tools keep a GPU's device file open, so a GPU counts as busy by its allocated memory."""
-MAX_IDLE_NPU_SHARE = 0.25
-"""Processes of other users and containers are invisible, but their HBM is not. An idle NPU uses up to a tenth."""
+ACCESS = "access"
+"""The name of the finding about a device file."""
 TEAM = "doctor"
 TEAM_TIMEOUT_SECONDS = 1800.0
 VERSIONS = (
@@ -68,8 +69,8 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
     if kind == "npu" and not is_simulated(os.environ):
         found |= {"no_collectives": explain_missing_hccl(), "machine": identify_machine(os.environ)}
         found["firmware"] = read_npu_firmware()
-    statuses = read_devices([kind])
-    return found | {"statuses": msgspec.to_builtins(statuses), "devices": find_obstacles(kind, statuses, os.environ)}
+    usage = read_usage(kind)
+    return found | {"statuses": msgspec.to_builtins(usage.devices), "devices": find_obstacles(kind, usage, os.environ)}
 
 
 def explain_missing_hccl(library: str = "libhccl.so") -> str:
@@ -86,10 +87,10 @@ def explain_missing_hccl(library: str = "libhccl.so") -> str:
 
 
 def find_obstacles(
-    kind: DeviceKind, statuses: Sequence[DeviceStatus], outer: Mapping[str, str], files: Path = Path("/dev")
+    kind: DeviceKind, usage: DeviceUsage, outer: Mapping[str, str], files: Path = Path("/dev")
 ) -> dict[str, str]:
     """Return why each visible accelerator cannot be used, by id; "" for one that is healthy and free."""
-    by_index = {status.index: status for status in statuses}
+    by_index = {status.index: status for status in usage.devices}
     devices = list_visible(kind, outer, files)
     listed = by_index.keys() - {None}
     # Device files also exist for GPUs that a cgroup hides. Some systems, such as WSL, have none in /dev.
@@ -98,28 +99,22 @@ def find_obstacles(
         devices = sorted(map(str, listed), key=int)
     indices = resolve_device_ids(kind, devices)
     unlisted = by_index.get(None, DeviceStatus(kind, None))  # the tool's error, if it names no device
-    return {device: _find_obstacle(device, by_index.get(indices.get(device), unlisted), files) for device in devices}
+    statuses = {device: by_index.get(indices.get(device), unlisted) for device in devices}
+    return {device: _find_obstacle(device, status, usage, files) for device, status in statuses.items()}
 
 
-def _find_obstacle(device: str, status: DeviceStatus, files: Path) -> str:
+def _find_obstacle(device: str, status: DeviceStatus, usage: DeviceUsage, files: Path) -> str:
     if status.health == "failed":
         return f"faulty: {status.detail}"
     used = None if device.startswith("MIG-") else status.memory_used  # the tool reports the whole GPU's memory
-    if status.kind == "npu" or used is None:
-        users = find_users(list_device_files(device, files, status.kind))
-        user = next(iter(users), None)
-        if user is not None:
-            return f"in use by process {user}"
-    if used is not None and used > _get_idle_bytes(status):
+    users = [] if status.index is None else usage.processes.get(status.index, [])
+    if status.kind == "gpu" and used is None:
+        users = list(find_users(list_device_files(device, files, status.kind)))
+    if users:
+        return f"in use by process {users[0]}"
+    if used is not None and exceeds_idle_memory(status):
         return f"in use: {used >> 20} MiB allocated"
     return ""
-
-
-def _get_idle_bytes(status: DeviceStatus) -> float:
-    """Return the most memory that a free device uses. On an Ascend 310, that includes an operating system's."""
-    if status.kind == "gpu":
-        return MAX_IDLE_GPU_BYTES
-    return math.inf if "310" in status.model else MAX_IDLE_NPU_SHARE * (status.memory_total or math.inf)
 
 
 def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> NoReturn:
@@ -128,16 +123,51 @@ def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> N
     os.execve(python, [python, "-m", f"workers.compute.{module}", *arguments], env | prepare_kernel_cache(env))
 
 
-def check_as_team(kind: DeviceKind, python: str, operators: Sequence[str]) -> int:
-    """Check operators in a team's process on the first visible device, and return its exit code."""
+def check_as_team(kind: DeviceKind, python: str) -> None:
+    """Compute on each visible device in a team's process, and print a finding for each."""
     node = read_node_isolation()
     assert node is not None, "the doctor exports the isolation"
-    device = "" if kind == "cpu" else list_visible(kind, os.environ)[0]
-    arguments = ["-m", "workers.tools.device_check", "operators", kind, python, *operators]
-    done = run_as_team(node, TEAM, kind, device, arguments, TEAM_TIMEOUT_SECONDS)
-    sys.stdout.write(done.stdout)
-    sys.stderr.write(done.stderr)
-    return done.returncode
+    for device in [""] if kind == "cpu" else list_visible(kind, os.environ):
+        why = explain_team_failure(node, kind, device, python)
+        write_finding(f"{kind.upper()} {device}".strip(), not why, why)
+
+
+def explain_team_failure(node: NodeIsolation, kind: DeviceKind, device: str, python: str) -> str:
+    """Return why a team cannot compute on a device, or "". A run without isolation tells whether that is the cause."""
+    arguments = ["-m", "workers.tools.device_check", "compute", kind, python]
+    failures = _list_failures(run_as_team(node, TEAM, kind, device, arguments, TEAM_TIMEOUT_SECONDS))
+    if not failures or ACCESS in failures:
+        return failures.get(ACCESS, "")
+    environ = os.environ | ({} if kind == "cpu" else {VISIBLE_VARIABLES[kind]: device})
+    plain = subprocess.run(
+        [sys.executable, "-P", *arguments],
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=TEAM_TIMEOUT_SECONDS,
+        check=False,
+    )
+    if plain_failures := _list_failures(plain):
+        return Reason.of("doctor_device_unusable", why="; ".join(plain_failures.values()))
+    return Reason.of("doctor_team_restricted", why="; ".join(failures.values()))
+
+
+def _list_failures(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
+    """Return the failed findings of the step `compute`, and pass on its log if there are any."""
+    failures = {name: text for name, passed, text in parse_findings(done.stdout) if passed is False}
+    if done.returncode and not failures:
+        failures["exit"] = f"exited with code {done.returncode}"
+    if failures:
+        sys.stderr.write(done.stderr)
+    return failures
+
+
+def compute_once(kind: DeviceKind, python: str) -> NoReturn:
+    """Check the device files as a team's host does, and then compute on the first visible device."""
+    if kind == "npu" and (why := explain_refused_npu(leases.DEVICES)):
+        write_finding(ACCESS, False, why)
+        sys.exit(1)
+    exec_check(kind, python, "checks.first_operator", kind)
 
 
 def main() -> None:
@@ -149,9 +179,12 @@ def main() -> None:
         exec_check(cast(DeviceKind, device), python, "checks.determinism", device, *operators)
     if step == "speed":
         exec_check(cast(DeviceKind, device), python, "checks.speed", *operators)
+    if step == "compute":
+        compute_once(cast(DeviceKind, device), python)
     if step == "team":
-        sys.exit(check_as_team(cast(DeviceKind, device), python, operators))
-    json.dump(take_inventory(cast(DeviceKind, device), python), sys.stdout)
+        check_as_team(cast(DeviceKind, device), python)
+    else:
+        json.dump(take_inventory(cast(DeviceKind, device), python), sys.stdout)
 
 
 if __name__ == "__main__":

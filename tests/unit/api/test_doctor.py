@@ -1,16 +1,22 @@
 """The acceptance run's comparisons, device selection and report."""
 
+import json
 import math
 import os
+import subprocess
 
 import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
+from api.doctor import isolation
 from api.doctor.errors import CheckFailed
 from api.doctor.report import Report, Result
 from api.doctor.training import TOLERANCES, check_learning, compare_losses, compare_results
+from tests.messages import pattern
 from workers.common.wire.devices import DeviceStatus
+from workers.host.telemetry import DeviceUsage
+from workers.tools import device_check
 from workers.tools.device_check import explain_missing_hccl, find_obstacles
 from workers.tools.workload import reference
 
@@ -40,9 +46,38 @@ def test_results_must_be_identical(field):
 def test_busy_and_faulty_npus_are_left_alone(tmp_path):
     for number in range(3):
         (tmp_path / f"davinci{number}").touch()
-    with (tmp_path / "davinci0").open():
-        found = find_obstacles("npu", [DeviceStatus("npu", 2, health="failed", detail="Alarm")], {}, tmp_path)
-    assert found == {"0": f"in use by process {os.getpid()}", "1": "", "2": "faulty: Alarm"}
+    statuses = [DeviceStatus("npu", 0), DeviceStatus("npu", 2, health="failed", detail="Alarm")]
+    found = find_obstacles("npu", DeviceUsage(statuses, {0: [77]}), {}, tmp_path)
+    assert found == {"0": "in use by process 77", "1": "", "2": "faulty: Alarm"}
+
+
+@pytest.mark.parametrize(
+    ("finding", "fails_as_root", "cause"),
+    [
+        ("access", False, "why$"),
+        ("device", False, pattern("doctor_team_restricted", why="why")),
+        ("matmul", True, pattern("doctor_device_unusable", why="why")),
+    ],
+    ids=["device file", "restrictions", "device"],
+)
+def test_a_team_is_tested_on_each_device(tmp_path, monkeypatch, capsys, finding, fails_as_root, cause):  # noqa: PLR0913, PLR0917
+    def compute(device, *, may_fail=True):
+        has_failed = may_fail and device == "5"
+        return subprocess.CompletedProcess([], 0, json.dumps([finding, not has_failed, "why"]), "")
+
+    def run_step(variables):
+        os.environ.update(variables, ASCEND_RT_VISIBLE_DEVICES="2,5,7")
+        device_check.check_as_team("npu", "python")
+        return 0, capsys.readouterr().out, ""
+
+    def run_as_root(command, env, **options):
+        return compute(env["ASCEND_RT_VISIBLE_DEVICES"], may_fail=fails_as_root)
+
+    monkeypatch.setattr(isolation, "check_isolation", lambda settings: None)
+    monkeypatch.setattr(device_check, "run_as_team", lambda node, team, kind, device, *rest: compute(device))
+    monkeypatch.setattr(subprocess, "run", run_as_root)
+    with pytest.raises(CheckFailed, match=f"^a team's process cannot use NPU 5: {cause}"):
+        isolation.check_team_access(tmp_path, run_step)
 
 
 def test_an_interrupted_run_names_its_unfinished_checks():
@@ -52,9 +87,9 @@ def test_an_interrupted_run_names_its_unfinished_checks():
 
 def test_a_gpu_is_busy_by_its_memory(tmp_path):
     statuses = [DeviceStatus("gpu", index, memory_used=used << 20) for index, used in enumerate((4, 4, 9000))]
-    found = find_obstacles("gpu", statuses, {"CUDA_VISIBLE_DEVICES": "1,2"}, tmp_path)
+    found = find_obstacles("gpu", DeviceUsage(statuses, {}), {"CUDA_VISIBLE_DEVICES": "1,2"}, tmp_path)
     assert found == {"1": "", "2": "in use: 9000 MiB allocated"}
-    assert list(find_obstacles("gpu", statuses, {}, tmp_path)) == ["0", "1", "2"], "WSL has no device files"
+    assert list(find_obstacles("gpu", DeviceUsage(statuses, {}), {}, tmp_path)) == ["0", "1", "2"], "as on WSL"
 
 
 def test_an_npu_of_another_container_is_busy_by_its_memory(tmp_path):
@@ -63,14 +98,14 @@ def test_an_npu_of_another_container_is_busy_by_its_memory(tmp_path):
         DeviceStatus("npu", index, model, memory_used=used << 20, memory_total=total << 20)
         for index, (model, used, total) in enumerate(chips)
     ]
-    found = find_obstacles("npu", statuses, {"ASCEND_RT_VISIBLE_DEVICES": "0,1,2"}, tmp_path)
+    found = find_obstacles("npu", DeviceUsage(statuses, {}), {"ASCEND_RT_VISIBLE_DEVICES": "0,1,2"}, tmp_path)
     assert found == {"0": "", "1": "in use: 26838 MiB allocated", "2": ""}
 
 
 def test_a_lost_gpu_without_an_index_is_not_free(tmp_path):
     (tmp_path / "nvidia0").touch()
     lost = DeviceStatus("gpu", None, health="failed", detail="GPU is lost")
-    assert find_obstacles("gpu", [lost], {}, tmp_path) == {"0": "faulty: GPU is lost"}
+    assert find_obstacles("gpu", DeviceUsage([lost], {}), {}, tmp_path) == {"0": "faulty: GPU is lost"}
 
 
 @pytest.mark.parametrize(

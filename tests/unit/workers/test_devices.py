@@ -2,40 +2,67 @@
 
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.fakes.device_tools import ASCEND_910B, install_tool, path_with
 from tests.messages import pattern
 from workers.common.errors import UnfitNode
 from workers.common.local_spec import LocalFailed, assign_device
 from workers.common.wire.devices import VISIBLE_VARIABLES, read_cann_version
 from workers.common.wire.forks import FIXED
-from workers.host.devices import count, wait_free
+from workers.host import devices
+from workers.host.devices import count, list_device_files, wait_for_free_npu
 from workers.host.environment import environment
 
 AT_ONCE = timedelta()
+BUSY = ASCEND_910B.format(health="OK")
+BUSY_ELSEWHERE = BUSY.partition("| 1       0 ")[0]
+"""A container does not see the processes outside it."""
+FREE = BUSY_ELSEWHERE.replace("59048", "3300 ")
 
 
-def test_busy_npu_is_awaited_and_then_reported(tmp_path: Path) -> None:
-    for name in (*(f"davinci{number}" for number in range(12)), "davinci_manager"):
-        (tmp_path / name).touch()
-    with (tmp_path / "davinci3").open():
-        with pytest.raises(UnfitNode, match=pattern("refused_npu_busy", pid=r"\d+", files=".*davinci3")):
-            wait_free("3", AT_ONCE, tmp_path)
-        wait_free("4", AT_ONCE, tmp_path)
-    wait_free("3,4", AT_ONCE, tmp_path)
-    with (tmp_path / "davinci11").open(), pytest.raises(UnfitNode, match="davinci11,"):
-        wait_free("11", AT_ONCE, tmp_path)
+@pytest.fixture
+def show(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", path_with(tmp_path))
+    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", "1")
+    return lambda text: install_tool(tmp_path, "npu-smi", text)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (BUSY.replace("59048", "3300 "), pattern("refused_npu_busy", pid="1538118", files="NPU 1")),
+        (BUSY_ELSEWHERE, pattern("refused_npu_allocated", device="NPU 1", size="59048")),
+    ],
+    ids=["process", "memory"],
+)
+def test_busy_npu_is_awaited_and_then_reported(show, monkeypatch, text, message) -> None:
+    show(text)
+    with pytest.raises(UnfitNode, match=message):
+        wait_for_free_npu(AT_ONCE)
+    monkeypatch.setattr(devices, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: show(FREE)))
+    assert [device.memory_used for device in wait_for_free_npu()] == [3300 << 20]
+
+
+@pytest.mark.parametrize(
+    ("text", "visible", "health"),
+    [(BUSY, "0", "ok"), (ASCEND_910B.format(health="Alarm"), "1", "failed"), ("dcmi failed", "1", "unknown")],
+    ids=["another NPU is busy", "fault", "no table"],
+)
+def test_a_rank_waits_only_for_the_users_of_its_npu(show, monkeypatch, text, visible, health) -> None:
+    show(text)
+    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", visible)
+    assert [device.health for device in wait_for_free_npu(AT_ONCE)] == [health]
 
 
 def test_container_npus_are_numbered_from_zero(tmp_path: Path) -> None:
     for number in (4, 10):
         (tmp_path / f"davinci{number}").touch()
-    with (tmp_path / "davinci4").open():
-        with pytest.raises(UnfitNode, match="davinci4, "):
-            wait_free("0", AT_ONCE, tmp_path)
-        wait_free("1", AT_ONCE, tmp_path)
-        wait_free("4", AT_ONCE, tmp_path)
+    (tmp_path / "davinci2").symlink_to("absent")  # the driver does not count a file that it cannot open
+    found = [list_device_files(visible, tmp_path) for visible in ("0", "1", "4")]
+    assert found == [{str(tmp_path / "davinci4")}, {str(tmp_path / "davinci10")}, set()]
 
 
 def test_hidden_devices_are_not_reported_as_missing(tmp_path: Path) -> None:

@@ -42,6 +42,7 @@ def tools(tmp_path, monkeypatch):
         install_tool(tmp_path, name)
     monkeypatch.setenv("PATH", path_with(tmp_path))
     monkeypatch.setattr(telemetry, "_abandoned", {})
+    monkeypatch.setattr(telemetry, "DEVICES", tmp_path)
     for name in (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH"):
         monkeypatch.delenv(name, raising=False)
     return tmp_path
@@ -81,6 +82,54 @@ def test_the_permanent_alarm_of_a_310b_board_is_no_fault(status, health):
 def test_an_npu_without_measurements_keeps_its_health():
     rows = "| 3   910B3 | Critical | NA   NA   0 / 0 |\n| 0 | NA | NA   0 / 0   NA / NA |"
     assert parse_npu_smi(rows) == [DeviceStatus("npu", 0, "910B3", "", "failed", "Critical")]
+
+
+def write_table(chips, cards):
+    """Return a table with these (card, names in the second row) and idle cards. Card 5 has an alarm."""
+    rows = [
+        f"| {card} 910B3 | {'Alarm' if card == 5 else 'OK'} | 99 50 0 / 0 |\n| {names} | 0000:0{card}:00.0 | 0 0 / 0 |"
+        for card, names in chips
+    ]
+    idle = [f"| No running processes found in NPU {card} |" for card in cards]
+    return "\n".join([*rows, "| NPU Chip | Process id | Process name | Process memory(MB) |", *idle])
+
+
+WITHOUT_CARD_3 = [(card, "0") for card in (2, 4, 5)]
+
+
+@pytest.mark.parametrize(
+    ("chips", "cards", "files", "failed", "buses"),
+    [
+        (WITHOUT_CARD_3, [2, 3, 4, 5], [], [1, 3], {0: 2, 2: 4, 3: 5}),
+        (WITHOUT_CARD_3, [2, 4, 5], [2, 3, 4, 5], [1, 3], {0: 2, 2: 4, 3: 5}),
+        (WITHOUT_CARD_3, [2, 4, 5], [2, 4, 5], [2], {0: 2, 1: 4, 2: 5}),
+        (WITHOUT_CARD_3, [2, 3, 4, 5], [2, 4, 5], [2, None], {0: 2, 1: 4, 2: 5}),
+        ([(0, "0 0"), (1, "0 2"), (1, "1 3")], [0, 1], [0, 1, 2, 3], [1], {0: 0, 2: 1, 3: 1}),
+        ([(1, "0 2"), (1, "1 3")], [0, 1], [], [0, 1], {2: 1, 3: 1}),
+        ([], [], [0, 1], [], {}),
+    ],
+    ids=["process table", "device files", "container", "no device file", "A3 die", "A3 card", "no table"],
+)
+def test_an_omitted_npu_has_failed_and_the_others_keep_their_numbers(tools, chips, cards, files, failed, buses):  # noqa: PLR0913, PLR0917
+    install_tool(tools, "npu-smi", write_table(chips, cards))
+    for number in files:
+        (tools / f"davinci{number}").touch()
+    assert [device.index for device in read_devices(["npu"]) if device.health == "failed"] == failed
+    assert {device.index: int(device.bus_id[5:7]) for device in telemetry.locate_devices("npu")} == buses
+
+
+@pytest.mark.parametrize(
+    ("text", "processes"),
+    [
+        (ASCEND_910B.format(health="OK"), {0: [], 1: [1538118]}),
+        (ASCEND_950, {0: [2066378], 1: []}),
+        (f"{ASCEND_A3}| NPU Chip | Process id |\n| 0   1 | 71 | a | 9 |\n| 0   1 | 8 |  | 9 |", {0: [], 1: [71, 8]}),
+    ],
+    ids=["910B", "950", "A3"],
+)
+def test_processes_are_listed_by_npu(tools, text, processes):
+    install_tool(tools, "npu-smi", text)
+    assert telemetry.read_usage("npu").processes == processes
 
 
 @pytest.mark.parametrize(

@@ -11,3 +11,8 @@ def write_finding(name: str, passed: bool | None, text: str) -> None:
     """Write a finding immediately, because the next check may crash the process."""
     sys.stdout.write(json.dumps([name, passed, text]) + "\n")
     sys.stdout.flush()
+
+
+def parse_findings(output: str) -> list[Finding]:
+    """Return the findings in a check's output, to which drivers print too."""
+    return [tuple(json.loads(line)) for line in output.splitlines() if line.startswith('["')]
