@@ -21,8 +21,12 @@ class Outcome:
     @property
     def rows(self):
         """Map each check to its state and details."""
-        cells = [line.strip("| ").split(" | ") for line in self.report.splitlines() if line.startswith("| ")][1:]
-        return {row[1]: (row[0], row[-1]) for row in cells}
+        return {row[1]: (row[0], row[-1]) for row in self.read_table("Checks")}
+
+    def read_table(self, title):
+        """Return the cells of a section's table, without its header."""
+        section = self.report.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+        return [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
 
     def list_checks(self, state):
         return [name for name, row in self.rows.items() if row[0] == state]

@@ -4,16 +4,18 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from api.client import Client, Job, Result
+from api.client import Client, Job, MusterError, NotReachable, Result
 from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
 from service.settings import ROOT
 from workers.common.messages.reason import walk
 from workers.common.wire.devices import DeviceKind
+from workers.tools.hccl_reports import DEGREES
 from workers.tools.workload import reference
 
 Json = dict[str, Any]
@@ -41,6 +43,13 @@ def has_code(parts: object, codes: Collection[str]) -> bool:
     return any(message["kind"] in codes for message in walk(parts))
 
 
+def _name_program(code: Path, fields: Json) -> str:
+    """Return the settings of a job that determine its weights."""
+    precision = fields.get("precision", {}).get("compute", "fp32")
+    length = fields.get("params", {}).get("length")
+    return f"{code.name}, {fields.get('execution', 'graph')}, {precision}" + (f", {length} tokens" if length else "")
+
+
 class Trial:
     """A submitted job. Its methods raise CheckFailed."""
 
@@ -49,6 +58,8 @@ class Trial:
         self.id = job
         self._hold = hold
         self._timeout_seconds = timeout_seconds
+        self.weights_sha256 = ""
+        """Of a job that has finished, if Muster has observed its weights."""
 
     def wait_for(self, condition: Callable[[Job], bool], what: str) -> Job:
         """Poll the job until `condition` holds. `what` names the condition in a failure."""
@@ -81,6 +92,16 @@ class Trial:
         """Return the process id of each rank."""
         return [rank["pid"] for rank in self.client.rows(self.id, "ranks")]
 
+    def describe_layouts(self) -> str:
+        """Return the ranks and the parallel degrees of the job's generations, in their order."""
+        shapes = []
+        for row in self.client.rows(self.id, "generations"):
+            degrees = [
+                f"{name}={value}" for name, value in (row["layout"] or {}).items() if name in DEGREES and value != 1
+            ]
+            shapes.append(" ".join([f"ranks={len(row['hosts'])}", *degrees]))
+        return ", then ".join(shape for shape, _ in groupby(shapes))
+
     def list_events(self, *codes: str) -> list[str]:
         """Return the distinct texts of the job's events that contain a message with one of these codes."""
         rows = self.client.rows(self.id, "events")
@@ -90,6 +111,7 @@ class Trial:
         """Let the job train at full speed, and return its result. It must have had exactly `faults` failures."""
         self._hold.unlink(missing_ok=True)
         job = self.wait_for(lambda job: job["phase"] == "SUCCEEDED", "the result")
+        self.weights_sha256 = job["result"]["weights_sha256"]
         if job["faults"] != faults:
             raise CheckFailed(f"the job had {job['faults']} failures instead of {faults}")
         return job["result"]
@@ -122,6 +144,8 @@ class Launcher:
     python: str
     """The spec's `python`, or "" for Muster's own."""
     scratch: Path
+    hashes: list[tuple[str, str, str, str]] = field(default_factory=list)
+    """See Report.hashes."""
 
     @contextlib.contextmanager
     def launch(
@@ -145,8 +169,16 @@ class Launcher:
         except CheckFailed as error:
             error.log = trial.collect_evidence()
             raise
+        except KeyboardInterrupt as error:
+            with contextlib.suppress(MusterError, NotReachable):
+                error.add_note(trial.collect_evidence())
+            raise
         finally:
             if not isinstance(sys.exception(), KeyboardInterrupt):  # the service is about to stop
+                if trial.weights_sha256:
+                    self.hashes.append(
+                        (_name_program(code, fields), name, trial.describe_layouts(), trial.weights_sha256)
+                    )
                 trial.cancel()
 
     def _request_device(self, fields: Json) -> Json:

@@ -6,9 +6,11 @@ import os
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryFile
+from typing import IO, Any
 
 from api.client import Client
 from api.doctor.errors import CheckFailed
@@ -21,20 +23,32 @@ PR_SET_PDEATHSIG = 1
 START_TIMEOUT_SECONDS = 180.0
 STOP_TIMEOUT_SECONDS = 60.0
 LOG_LINES = 15
+LINE_CHARACTERS = 320
 
 
 def run_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, timeout: float) -> tuple[int, str, str]:
-    """Run a Python module, and return its exit code, output and error output. Kills it after `timeout` seconds."""
-    with _start_module(argv, env, cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE, errors="replace") as process:
+    """Run a Python module, and return its exit code, output and error output. Kills it after `timeout` seconds.
+
+    After Ctrl-C, the exception's note has the output so far, which shows where the module hung.
+    """
+    with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
+        process = _start_module(argv, env, cwd, stdout=output, stderr=errors)
         try:
-            output, errors = process.communicate(timeout=timeout)
+            return process.wait(timeout), _read_file(output), _read_file(errors)
         except subprocess.TimeoutExpired:
-            _kill_group(process.pid)
-            output, errors = process.communicate()
-            errors += f"\ntimed out after {timeout:g} s"
+            return -signal.SIGKILL, _read_file(output), f"{_read_file(errors)}\ntimed out after {timeout:g} s"
+        except KeyboardInterrupt as error:
+            error.add_note(_read_file(output) + _read_file(errors))
+            raise
         finally:
             _kill_group(process.pid)
-    return process.returncode, output, errors
+            with contextlib.suppress(subprocess.TimeoutExpired):  # a process that a driver blocks survives SIGKILL
+                process.wait(STOP_TIMEOUT_SECONDS)
+
+
+def _read_file(file: IO[str]) -> str:
+    file.seek(0)
+    return file.read()
 
 
 def _start_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, **streams: Any) -> subprocess.Popen[str]:
@@ -84,7 +98,8 @@ class PrivateService:
     def read_logs(self) -> str:
         """Return the last lines of each component's log."""
         tails = {path.name: path.read_text(errors="replace").splitlines() for path in self.settings.logs.glob("*.log")}
-        return "\n".join(f"{name}: {line[:300]}" for name in sorted(tails) for line in tails[name][-LOG_LINES:])
+        lines = (f"{name}: {line}" for name in sorted(tails) for line in tails[name][-LOG_LINES:])
+        return "\n".join(textwrap.shorten(line, LINE_CHARACTERS) for line in lines)  # half a secret would not be masked
 
     def stop(self) -> None:
         """Stop the service and its ranks. Raises CheckFailed if the supervisor does not exit."""

@@ -5,7 +5,7 @@ import os
 import platform
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,11 +14,12 @@ from typing import Any
 import psutil
 
 from api.client import Client
-from api.doctor import hccl, training
+from api.doctor import hccl, speed, training
 from api.doctor.errors import CheckFailed
 from api.doctor.hccl_records import Recorder
 from api.doctor.isolation import check_team_access
 from api.doctor.jobs import Launcher
+from api.doctor.privacy import list_names, list_secrets
 from api.doctor.processes import PrivateService, run_module
 from api.doctor.report import Report, Result
 from api.doctor.runner import CheckRunner
@@ -26,7 +27,7 @@ from api.installation import describe_version
 from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.messages.reason import Reason
-from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
+from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated, npu_lacks_bf16
 from workers.common.wire.findings import parse_findings
 from workers.common.wire.hccl import HcclStatus
 
@@ -34,6 +35,8 @@ CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
 TOOL_TIMEOUT_SECONDS = 3600.0
 """Timeout of building a Python environment, and of compiling all operators."""
 REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
+EMULATED_DRIVER = "emulator"
+"""A word in the driver version of tests/cann."""
 LOG_LINES = 60
 SERVICE_CPUS = 8
 """Logical CPUs of the private service, so that only the devices limit the number of ranks."""
@@ -58,9 +61,10 @@ def list_checks(device: DeviceKind) -> list[str]:
 
 def run_acceptance(request: DoctorRequest, report: Report, notify: Callable[[Result], None]) -> None:
     """Run the checks, add their results to `report`, and call `notify` after each."""
+    _collect_private_values(report, request.home)
     report.facts |= _describe_machine()
     if request.operators or set(request.checks) != set(list_checks(request.device)):
-        report.limits.append("Only the selected checks and operators ran.")
+        report.limits.append(Reason.of("acceptance_selected"))
     report.planned = [name for name in CHECKS if name in request.checks]
     with tempfile.TemporaryDirectory(prefix="muster-doctor-", ignore_cleanup_errors=True) as scratch:
         AcceptanceRun(request, CheckRunner(report, notify), Path(scratch).resolve()).run()
@@ -72,11 +76,13 @@ def run_across_nodes(
 ) -> None:
     """Run the HCCL checks as jobs of a running service, and record their result for the nodes that they used."""
     runner = CheckRunner(report, notify)
+    _collect_private_values(report, request.home)
     report.facts |= {"Started": _describe_machine()["Started"], "Service": describe_version()}
     report.limits.append("Only HCCL was tested, between two nodes.")
     report.planned = [name for name in hccl.CHECKS if name in request.checks]
     statuses: dict[str, HcclStatus] = {}
     with tempfile.TemporaryDirectory(prefix="muster-doctor-") as scratch, Client.of_home(request.home) as client:
+        report.names += [node["name"] for node in client.nodes()]
         try:
             launcher = Launcher(client, "npu", target.ranks, request.python, Path(scratch))
             _run_hccl_checks(runner, launcher, target, report.planned, statuses)
@@ -90,11 +96,29 @@ def _run_hccl_checks(
 ) -> None:
     """Run HCCL checks, and add the machines that took part to `statuses`, also if the run is interrupted."""
     checks = hccl.HcclChecks(launcher, target, names, statuses)
-    with closing(checks):
-        for name in names:
-            runner.run(name, partial(checks.run, name))
+    try:
+        with closing(checks):
+            for name in names:
+                runner.run(name, partial(checks.run, name))
+    finally:
+        runner.report.names.extend(statuses)
     for machine, status in statuses.items():
         runner.report.facts[f"HCCL on {machine}"] = ", ".join(" ".join(item) for item in status.software.items())
+        _note_emulator(runner.report, status.software.get("driver", ""))
+
+
+def _collect_private_values(report: Report, home: Path) -> None:
+    report.names += list_names(os.environ)
+    report.secrets += list_secrets(os.environ)
+    for path in home.glob("*.token"):
+        with suppress(OSError):  # then no check can print it either
+            report.secrets.append(path.read_text(errors="replace").strip())
+
+
+def _note_emulator(report: Report, driver: str) -> None:
+    limit = Reason.of("acceptance_emulated")
+    if EMULATED_DRIVER in driver and limit not in report.limits:
+        report.limits.insert(0, limit)
 
 
 def _describe_machine() -> dict[str, str]:
@@ -120,6 +144,7 @@ class AcceptanceRun:
         self._inventory: dict[str, Any] = {}
         self._free: list[str] = []
         self._service: PrivateService | None = None
+        self._speed: speed.SpeedChecks | None = None
         self._statuses: dict[str, HcclStatus] = {}
         """This machine's, once the HCCL checks have begun."""
 
@@ -135,6 +160,8 @@ class AcceptanceRun:
                 self._runner.run(name, self._check_isolation)
             elif name not in training_checks:
                 self._runner.run(name, partial(self._collect_findings, name))
+        if "throughput" in names:
+            self._check_kernels()
         try:
             if training_checks:
                 self._run_training_checks(training_checks)
@@ -145,16 +172,32 @@ class AcceptanceRun:
                 recorder = Recorder(self._request.home, "node")
                 self._runner.run("hccl_record", partial(recorder.record, self._report.results, self._statuses))
 
+    def _check_kernels(self) -> None:
+        """Begin the measurements if the devices are NPUs with bf16, which the estimates describe."""
+        if self._request.device != "npu" or self._is_simulated:
+            return
+        first = next((each for each in self._inventory["statuses"] if str(each["index"]) == self._free[0]), {})
+        chip = first.get("model", "")
+        if npu_lacks_bf16(chip):
+            self._runner.record(Result("kernels", None, Reason.of("acceptance_no_bf16", chip=chip)))
+            return
+        self._speed = speed.SpeedChecks(self._report, chip, first.get("memory_total") or 0, self._scratch)
+        run_tasks = partial(self._run_tool, "speed", self._scratch, self._inventory["python"])
+        self._runner.run("kernels", partial(self._speed.check_kernels, run_tasks))
+
     def _run_training_checks(self, names: Sequence[str]) -> None:
         if not self._runner.run("service", self._start_service):
             self._runner.skip(names, "the service did not start")
             return
         assert self._service is not None
         python = self._inventory["python"] if self._request.python else ""
-        launcher = Launcher(self._service.client, self._request.device, len(self._free), python, self._scratch)
+        client = self._service.client
+        launcher = Launcher(client, self._request.device, len(self._free), python, self._scratch, self._report.hashes)
         checks = training.TrainingChecks(launcher, self._inventory["no_collectives"], is_simulated=self._is_simulated)
         for name in names:
-            if name in training.CHECKS:
+            if name == "throughput" and self._speed:
+                self._runner.run(name, partial(self._speed.check_recipe, launcher))
+            elif name in training.CHECKS:
                 self._runner.run(name, partial(training.CHECKS[name], checks))
         if hccl_names := [name for name in names if name in hccl.CHECKS]:
             self._check_hccl(launcher, hccl_names)
@@ -165,6 +208,7 @@ class AcceptanceRun:
             # A failure revokes the pass even if no rank starts.
             self._statuses = {self._inventory["machine"]: HcclStatus()}
             _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._statuses)
+            self._report.measurements += speed.list_all_to_all(self._report.results, ranks)
             return
         for name in names:
             self._runner.record(Result(name, None, Reason.of("doctor_needs_devices")))
@@ -181,9 +225,14 @@ class AcceptanceRun:
         if code:
             raise CheckFailed(f"the inventory exited with code {code}", log)
         self._inventory = json.loads(output)
+        self._report.names.append(self._inventory.get("machine", ""))
+        self._report.facts["CPU"] = self._inventory["cpu"]
+        if firmware := self._inventory.get("firmware"):
+            self._report.facts["Firmware"] = firmware
         for number, status in enumerate(self._inventory["statuses"]):
             values = ", ".join(f"{name} {value}" for name, value in status.items() if value not in (None, ""))
             self._report.facts[f"Device entry {number + 1}"] = values
+            _note_emulator(self._report, status["driver"])
         if not self._inventory["python"]:
             raise CheckFailed(self._inventory["software"])
         text = f"{self._inventory['software']} ({self._inventory['python']})"
@@ -216,7 +265,7 @@ class AcceptanceRun:
         if unusable:
             self._report.limits.append(f"Not tested: {'; '.join(unusable)}.")
         if len(self._free) == 1:
-            self._report.limits.append("Only one device was available, so communication between devices is untested.")
+            self._report.limits.append(Reason.of("acceptance_one_device"))
         return f"using {kind.upper()} {', '.join(self._free)}"
 
     def _collect_findings(self, step: str) -> str:

@@ -38,6 +38,10 @@ class CheckRunner:
         except MusterError as error:
             text = f"the service refused a request: {error.detail}"
             log = json.dumps(error.errors, indent=1)
+        except KeyboardInterrupt as error:
+            log = "\n".join([*getattr(error, "__notes__", ()), self.read_logs()])
+            self.record(Result(name, None, Reason.of("acceptance_interrupted_check"), time.monotonic() - began, log))
+            raise
         except Exception as error:  # noqa: BLE001 - the operator still needs the report and the other checks
             text = f"{type(error).__name__}: {error}"
             log = traceback.format_exc() + self.read_logs()

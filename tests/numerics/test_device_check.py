@@ -1,6 +1,7 @@
 """The acceptance run of `muster doctor --device`, on the CPU, on emulated NPUs and on simulated GPUs."""
 
 import os
+import re
 import signal
 from tempfile import TemporaryDirectory
 from typing import NoReturn
@@ -12,9 +13,10 @@ from tests.acceptance import MUSTER, finish_doctor, list_processes, run_doctor, 
 from tests.cann.node import create_node
 from tests.eventually import eventually
 from tests.isolation.installation import create_environment, needs_root, public_folder
-from tests.messages import has_code
+from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.service_fixture import TINY
+from workers.common.messages.reason import MESSAGES
 from workers.compute.checks import determinism
 from workers.compute.checks.operator_cases import Case
 from workers.compute.device import faults
@@ -84,7 +86,7 @@ def test_a_simulated_npu_gives_the_weights_of_the_cpu(tmp_path, monkeypatch) -> 
 @pytest.mark.parametrize(
     "selection",
     [
-        "--check isolation --check finetune --check hccl_ordering --check hccl_speed",
+        "--check isolation --check finetune --check throughput --check hccl_ordering --check hccl_speed",
         pytest.param("", marks=pytest.mark.endurance),
     ],
     ids=["fine-tune", "all checks"],
@@ -103,6 +105,14 @@ def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, se
     assert ("Only the selected checks" in ended.report) == bool(selection)
     assert has_code(ended.rows["hccl_speed"][1], "doctor_speed_inconclusive")
     assert has_code(ended.rows["hccl_record"][1], "doctor_record_kept" if selection else "doctor_record_node")
+    assert has_code(ended.report, "acceptance_emulated")
+    assert has_code(ended.report, "acceptance_reduced")
+    labels = [row[0] for row in ended.read_table("Measurements")]
+    measured = {code for code in MESSAGES if code.startswith("measured_")} - {"measured_layer"}  # only at full size
+    assert [code for code in measured if not any(re.match(f"{pattern(code)}<br>", label) for label in labels)] == []
+    tuned = [row for row in ended.read_table("Hashes") if row[1].startswith("finetune")]
+    assert [(row[2].split()[0], row[3]) for row in tuned] == [("ranks=1", tuned[0][3]), ("ranks=2", tuned[0][3])]
+    assert str(tmp_path) not in ended.report
 
 
 @pytest.mark.ray

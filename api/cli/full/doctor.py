@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, cast, get_args
@@ -15,10 +16,11 @@ import typer
 from api.cli.render import sanitize
 from api.cli.shell import JOB_FAILED, command, err, home, load_home_settings, out, show
 from api.client import Client
-from api.doctor.report import STATES, Report, Result
+from api.doctor.report import STATES, Report, Result, to_chinese
 from service.clock import utc_now
 from service.install.commands import service_environment
 from workers.common.jobfolder.names import did_you_mean
+from workers.common.messages.reason import Reason
 
 Run = Callable[[Report, Callable[[Result], None]], None]
 """Runs checks, adds their results to the report, and calls the function after each."""
@@ -90,32 +92,51 @@ def _plan_run(device: str, python: str, operators: Sequence[str], checks: Sequen
 def _test_device(run: Run, report: Report, path: Path) -> bool:
     """Run the acceptance test. The report is rewritten after each check, so that it survives a crash of the machine."""
 
-    def save(result: Result | None = None) -> None:
-        path.write_text(report.render(), encoding="utf-8", errors="replace")
-        if result is not None and result.seconds is not None:
+    def notify(result: Result) -> None:
+        with suppress(ValueError):  # the checks continue on a full disk, and the last write reports it
+            _write_report(report, path)
+        if result.seconds is not None:
             err.print(f"{STATES[result.passed]:<3} {result.name} ({result.seconds:.0f} s)")
 
-    save()
-    err.print("running the checks; this takes several minutes")
+    _write_report(report, path)
+    err.print(_localize(Reason.of("acceptance_started")))
     for number in (signal.SIGTERM, signal.SIGHUP):  # clean up as after Ctrl-C
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, signal.default_int_handler)
     try:
-        run(report, save)
+        run(report, notify)
     except KeyboardInterrupt:
-        report.limits.append("The run was interrupted.")
-    save()
-    shown = [result for result in report.results if result.text != "deterministic"]  # the report lists each operator
-    rows = [_format_row(result) | {"text": sanitize(report.mask(_localize(result)))} for result in shown]
-    show(rows, "state check text")
-    out.print(sanitize(f"{report.describe_verdict()} Report: {path}"))
+        report.limits.append(Reason.of("acceptance_interrupted"))
+    finally:
+        _write_report(report, path)
+    _show_results(report)
+    verdict = report.mask(report.describe_verdict(_localize))
+    out.print(sanitize(f"{verdict} {_localize(Reason.of('acceptance_written', path=path))}"))
     return report.has_passed
 
 
-def _localize(result: Result) -> str:
-    """Return a result's text in the terminal's language. The report has both."""
+def _write_report(report: Report, path: Path) -> None:
+    try:
+        path.write_text(report.render(), encoding="utf-8", errors="replace")
+    except OSError as error:
+        why = error.strerror or error
+        raise ValueError(_localize(Reason.of("doctor_report_unwritable", path=repr(str(path)), why=why))) from error
+
+
+def _show_results(report: Report) -> None:
+    shown = [result for result in report.results if result.text != "deterministic"]  # the report lists each operator
+    rows = [_format_row(result) | {"text": _localize(result.text)} for result in shown]
+    show([{name: sanitize(report.mask(text)) for name, text in row.items()} for row in rows], "state check text")
+    if report.measurements:
+        columns = ["measured", "assumed", "text"]
+        cells = [(*each.format_values(), _localize(each.label)) for each in report.measurements]
+        show([dict(zip(columns, row, strict=True)) for row in cells], columns)
+
+
+def _localize(text: str) -> str:
+    """Return a message in the terminal's language. The report has both."""
     locale = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
-    return (result.chinese if locale.startswith("zh") else "") or result.text
+    return to_chinese(text) if locale.startswith("zh") else text
 
 
 def _check_choices(option: str, values: Sequence[str], known: Sequence[str]) -> None:

@@ -121,7 +121,7 @@ def test_the_report_masks_credentials_and_keeps_its_structure():
     result = Result("kill", False, "a | b\nt0ken", 1.0, "```\nBearer t0ken at https://me:pa55@mirror/simple")
     text = Report("npu", results=[result], secrets=["t0ken"]).render()
     assert "| BAD | kill | 1.0 | a \\| b **** |" in text
-    assert "``````text\n```\nBearer **** at https://****@mirror/simple\n``````" in text
+    assert "``````text\n```\nBearer **** at https://****\n``````" in text
 
 
 @pytest.mark.parametrize(

@@ -131,7 +131,7 @@ ERROR_SECTIONS = {
     "datasets.json": "Datasets and pipelines",
     "steps.json": "Steps that are not applied",
     "conformance.json": "The conformance check",
-    "doctor.json": "The HCCL checks of `muster doctor`",
+    "doctor.json": "The checks of `muster doctor`",
     "scripts.json": "Running and resuming scripts",
     "finetuning.json": "Fine-tuning: models, weights and text data",
     "pretraining.json": "Pretraining: mixtures, requests and branches",
@@ -250,6 +250,7 @@ CONTEXTS = {
     "*A line in the log of `muster tokenize`:* {}": (
         "tokenize_(planned|ignored|archives|redundant|duplicates|resumed|empty|skipped|done)"
     ),
+    "*In the report of `muster doctor --device`:* {}": "acceptance_.* measured_.*",
     "*A drill skips a fault:* {}": "only_rank last_holder one_node drill_no_witness",
     "*A hang is detected:* {}": "hangs",
     "*A node is quarantined:* {}": "slow_node unreachable_node deadly_node",

@@ -7,7 +7,6 @@ Each operator runs twice in one process, and the results must be bitwise equal. 
 import gc
 import hashlib
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -22,19 +21,19 @@ from workers.common.errors import ProgramError
 from workers.common.wire.devices import DeviceKind
 from workers.common.wire.findings import Finding, write_finding
 from workers.compute.checks.operator_cases import OPTIMIZERS, Case, cases
+from workers.compute.checks.speed import time_download, time_upload
 from workers.compute.device.arithmetic import check_accumulation
-from workers.compute.device.arrays import LINK, download
+from workers.compute.device.arrays import LINK
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.device.downloads import check_overlap
 from workers.compute.device.faults import is_hardware_fault
 from workers.compute.device.runtime import choose_device, get_device
-from workers.compute.device.transfer import configure_transfer, write
+from workers.compute.device.transfer import configure_transfer
 from workers.compute.rng.dropout import HashUniform
 
 UPDATES = 20
 COPY_BYTES = 64 << 20
 """Parameter size in bytes for the bandwidth test."""
-RUNS = 5
 MAX_ERROR_CHARACTERS = 300
 RNG_DIGEST = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
 """The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
@@ -145,20 +144,8 @@ def _update_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
 
 def _measure_bandwidth() -> str:
     """Measure how fast a parameter is written and read."""
-    parameter = Parameter(Tensor(np.zeros(COPY_BYTES, np.uint8)), name="copied")
-    values = np.ones(COPY_BYTES, np.uint8)
-    seconds = []
-    for _ in range(RUNS):
-        began = time.perf_counter()
-        write(parameter, values)
-        download(parameter)  # a device may still be writing: reading waits for it
-        written = time.perf_counter()
-        download(parameter)
-        seconds.append((written - began, time.perf_counter() - written))
-    round_trip, download_seconds = (min(each) for each in zip(*seconds, strict=True))
-    upload_seconds = max(round_trip - download_seconds, 1e-9)
-    upload_rate = COPY_BYTES / upload_seconds / 1e9
-    download_rate = COPY_BYTES / download_seconds / 1e9
+    upload_rate = COPY_BYTES / time_upload(COPY_BYTES) / 1e9
+    download_rate = COPY_BYTES / time_download(COPY_BYTES) / 1e9
     return f"host to device {upload_rate:.1f} GB/s, device to host {download_rate:.1f} GB/s"
 
 
