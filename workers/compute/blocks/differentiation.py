@@ -30,8 +30,13 @@ def running_eagerly(*, records: bool) -> Iterator[None]:
 
     `@jit` is off, because such a graph would keep the memory that its parameters had during the trace.
     """
-    with autograd.replacing_grad(_call_custom_bprop), without_jit(), autograd.recording(records):
+    with autograd.refusing_grad(), calling_custom_gradients(), without_jit(), autograd.recording(records):
         yield
+
+
+def calling_custom_gradients() -> AbstractContextManager[None]:
+    """Return a context in which the tape can differentiate the cells that define `bprop`."""
+    return autograd.replacing_bprop_call(_call_custom_bprop)
 
 
 @contextmanager

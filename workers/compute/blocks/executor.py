@@ -212,7 +212,8 @@ class StagePass(FollowedPass):
         inputs = {origin: self._outputs[origin] for origin in self._stage.receives}
         self._outputs = {}
         self.results = []
-        self._accumulate_gradients(divisor)
+        with self.patching() if self.blocks.structure.has_recomputation else nullcontext():
+            self._accumulate_gradients(divisor)
         gradients = {origin: item.gradient for origin, item in inputs.items() if item.gradient is not None}
         is_first = self._stage.calls is None or self._stage.calls.start == 0
         boundary = None if is_first else pack({origin: inputs[origin] for origin in gradients}, gradients)

@@ -3,7 +3,7 @@
 import inspect
 import random
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any
@@ -21,7 +21,7 @@ from workers.common.wire.protocol import Precision
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, apply_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
 from workers.compute.blocks.custom_gradients import separating_calls
-from workers.compute.blocks.differentiation import make_input, running_eagerly
+from workers.compute.blocks.differentiation import calling_custom_gradients, make_input, running_eagerly
 from workers.compute.blocks.fallback import (
     PythonRun,
     compare_outputs,
@@ -116,6 +116,8 @@ class ForwardPass:
         """The positions of the inputs whose items the last block has assigned."""
         self._compiles = blocks.compiles
         """False within a block that runs as Python together with its children."""
+        self._is_patched = False
+        self._is_intercepting = False
 
     def run(self) -> None:
         """Run the network and its loss, or in an evaluation the user's sums."""
@@ -163,32 +165,44 @@ class ForwardPass:
     @contextmanager
     def intercepting(self) -> Iterator[None]:
         """Route the calls of cells through this pass. The compiler reads `construct`, and is not affected."""
+        self._is_intercepting = True
+        try:
+            with nullcontext() if self._is_patched else self.patching(), running_eagerly(records=self.is_training):
+                yield
+        finally:
+            self._is_intercepting = False
+
+    @contextmanager
+    def patching(self) -> Iterator[None]:
+        """Replace the methods that `intercepting` needs. That is slow, so all recomputed blocks share one context."""
         nn.Cell.__call__ = lambda cell, /, *args, **kwargs: self._dispatch(cell, args, kwargs)
+        self._is_patched = True
         try:
             with (
-                running_eagerly(records=self.is_training),
+                calling_custom_gradients(),
                 autograd.replacing_recompute(self.blocks.structure.mark_recomputed),
                 refusing_random_operators(Reason.of("who_both")),
                 autograd.noting_assignments(self._watch_assigned),
             ):
                 yield
         finally:
+            self._is_patched = False
             nn.Cell.__call__ = CALL_CELL
 
     def _dispatch(self, cell: nn.Cell, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if not self._is_intercepting:  # a `bprop` calls it
+            return CALL_CELL(cell, *args, **kwargs)
         if isinstance(cell, Hashing) and cell in self._unwritten_keys:
             self._write_keys()
         structure = self.blocks.structure
-        is_forward = autograd.is_forward() == self.is_training  # the trace also runs custom gradients in the context
-        block = structure.blocks.get(id(cell)) if is_forward else None
+        block = structure.blocks.get(id(cell))
         if block is None:
             return self._call_cell(cell, *args, **kwargs)
-        is_graph = self._compiles and block.is_compilable
-        is_between_blocks = len(self._position) == 1
-        if is_between_blocks:
-            if id(cell) not in structure.outer:
-                return self._call(block, args, kwargs)
-        elif is_graph or isinstance(cell, Sum):  # within a block that runs as Python, other cells are called directly
+        if len(self._position) == 1:  # between the blocks
+            is_cut = id(cell) not in structure.outer
+        else:  # within a block that runs as Python, other cells are called directly
+            is_cut = (self._compiles and block.is_compilable) or isinstance(cell, Sum)
+        if is_cut and autograd.is_forward() == self.is_training:  # the trace also runs custom gradients in the context
             return self._call(block, args, kwargs)
         return self._call_cell(cell, *args, **kwargs)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
-from operator import is_
+from operator import call, is_
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -74,7 +74,7 @@ class Variables:
     ) -> None:
         self._prefix = prefix
         self._owner = owner
-        self._namespace = namespace
+        self.namespace = namespace
         self._write = write
         self._is_watched = is_watched
         self._size = len(namespace)
@@ -82,7 +82,7 @@ class Variables:
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes. An equal scalar is no change."""
-        namespace = self._namespace
+        namespace = self.namespace
         values = self.values
         if self._is_watched and len(namespace) != self._size:
             values |= {name: MISSING for name in namespace if name not in values and self._is_watched(name)}
@@ -172,7 +172,27 @@ class Opaque:
         return () if state == self._state else [self._change(self._state, state)]
 
 
-@dataclass(frozen=True, slots=True)
+class Shortcut:
+    """Shows without a Python loop that unchanged variables and empty containers still are so. A cell has six."""
+
+    def __init__(self, unchanged: Sequence[Watcher]) -> None:
+        variables = [each for each in unchanged if isinstance(each, Variables)]
+        empty = [each for each in unchanged if isinstance(each, Container) and not len(each.target)]
+        covered = {*map(id, variables), *map(id, empty)}
+        self.others = [each for each in unchanged if id(each) not in covered]
+        self._sized = [*(each.namespace for each in variables), *(each.target for each in empty)]
+        self._sizes = [*map(len, self._sized)]
+        self._getters = [each.namespace.get for each in variables for _ in each.values]
+        self._names = [name for each in variables for name in each.values]
+        self._values = [value for each in variables for value in each.values.values()]
+
+    def holds(self) -> bool:
+        """Return whether only `others` can have changes."""
+        present = map(call, self._getters, self._names, repeat(MISSING))
+        return [*map(len, self._sized)] == self._sizes and all(map(is_, present, self._values))
+
+
+@dataclass(slots=True)
 class PythonState:
     """A snapshot of all that some user code can reach."""
 
@@ -181,10 +201,15 @@ class PythonState:
     """The tensors and arrays, by id."""
     functions: Sequence[Callable[..., Any]]
     """The user's functions that the code may call."""
+    _shortcut: Shortcut | None = None
 
     def find_changes(self) -> list[Change]:
         """Return the changes since the snapshot."""
-        return [change for watcher in self.watchers for change in watcher.find_changes()]
+        if self._shortcut is not None and self._shortcut.holds():
+            return [change for watcher in self._shortcut.others for change in watcher.find_changes()]
+        changes = [change for watcher in self.watchers for change in watcher.find_changes()]
+        self._shortcut = None if changes else Shortcut(self.watchers)
+        return changes
 
     def restore(self) -> list[Change]:
         """Undo and return the changes since the snapshot."""

@@ -165,9 +165,14 @@ class Structure:
         if block := self.blocks.get(id(getattr(function, "__self__", function))):
             self._recomputed.update(map(id, block.cells))
 
+    @property
+    def has_recomputation(self) -> bool:
+        """Whether any cell is marked for recomputation."""
+        return bool(self._recomputed)
+
     def is_recomputed(self, block: Block) -> bool:
         """Return whether a block contains a cell that is marked for recomputation."""
-        return bool(self._recomputed) and not self._recomputed.isdisjoint(map(id, block.cells))
+        return self.has_recomputation and not self._recomputed.isdisjoint(map(id, block.cells))
 
     def list_uses(self, block: Block) -> Iterator[tuple[str, Partition | None]]:
         """Yield a block's registered parameters, each with the partition that registers it."""

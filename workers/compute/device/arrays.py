@@ -437,6 +437,7 @@ def convert(x: Tensor, dtype: Any = ms.float32) -> Tensor:
     return x if x.dtype == dtype else _cast(x, dtype)
 
 
+@cache  # NumPy computes a type's name in Python
 def is_floating(dtype: np.dtype[Any]) -> bool:
     """Return whether a type is a real floating-point type. NumPy does not know that of bfloat16."""
     return dtype.kind == "f" or dtype.name == "bfloat16"

@@ -19,7 +19,7 @@ from workers.compute.device.cuda import Cuda
 from workers.compute.device.host_cpu import Cpu, SimulatedAccelerator
 from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
-from workers.compute.internals.runtime import dispatch_inline
+from workers.compute.internals.runtime import dispatch_inline, get_mode
 from workers.compute.internals.scalar_leak import patch_scalar_leak
 from workers.memory.system import count_cores
 from workers.numerics.upcasting import HALF_TYPES
@@ -76,7 +76,7 @@ def set_graph_mode(is_enabled: bool) -> None:
 
 def is_graph_mode() -> bool:
     """Return whether MindSpore is in graph mode."""
-    return bool(ms.get_context("mode") == ms.GRAPH_MODE)
+    return bool(get_mode() == ms.GRAPH_MODE)
 
 
 def is_cpu_target() -> bool:

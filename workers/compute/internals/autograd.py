@@ -100,16 +100,27 @@ def _adds_in_place() -> bool:
 
 
 @contextmanager
-def replacing_grad(call_bprop: Callable[..., Any]) -> Iterator[None]:
-    """Refuse `mindspore.grad`, and call the cells that define `bprop` through `call_bprop`."""
+def refusing_grad() -> Iterator[None]:
+    """Refuse `mindspore.grad`."""
     _pynative_executor.grad = _refuse_nested_gradient
-    custom = nn.Cell._call_custom_bprop
+    try:
+        yield
+    finally:
+        del _pynative_executor.grad
+
+
+@contextmanager
+def replacing_bprop_call(call_bprop: Callable[..., Any]) -> Iterator[None]:
+    """Call the cells that define `bprop` through `call_bprop`."""
+    before = nn.Cell._call_custom_bprop
+    if before is call_bprop:  # an assignment would discard Python's cached lookups for every class of cells
+        yield
+        return
     nn.Cell._call_custom_bprop = call_bprop
     try:
         yield
     finally:
-        nn.Cell._call_custom_bprop = custom
-        del _pynative_executor.grad
+        nn.Cell._call_custom_bprop = before
 
 
 @contextmanager
@@ -219,8 +230,13 @@ def find_leaves(tensor: Tensor) -> dict[int, str]:
 
 def read_tape_position() -> int:
     """Return a number that grows with each recorded operator. Call it while the tape records."""
-    marker = Alias.apply(track(Tensor(0.0)))  # a node is valid only while its tensor exists
+    marker = Alias.apply(_create_marker_leaf())  # a node is valid only while its tensor exists
     return int(marker._grad_node._sequence_nr())
+
+
+@cache
+def _create_marker_leaf() -> Tensor:
+    return track(Tensor(0.0))
 
 
 def is_recorded_after(tensors: Iterable[Tensor], position: int) -> bool:
@@ -283,7 +299,7 @@ def probe_gradients() -> bool:
     x = track(Tensor([2.0]))
     ids = track(track(Tensor([1], ms.int32)), False)
     rebind(weight, Tensor([5.0, 3.0]))
-    with replacing_grad(_refuse_nested_gradient), recording(True):
+    with refusing_grad(), recording(True):
         before = read_tape_position()
         y = Alias.apply(x) * ops.gather(weight, ids, 0)
         is_ordered = is_recorded_after([y], before) and not is_recorded_after([y], read_tape_position())

@@ -42,6 +42,11 @@ def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
     setattr(context._Context, f"set_{key}", set_resolved)
 
 
+def get_mode() -> int:
+    """Return the execution mode as a cell's call reads it. `get_context` takes as long as launching a kernel."""
+    return int(context._get_mode())
+
+
 def discard_tape() -> None:
     """Close the tape that an error within `mindspore.grad` leaves open. Later calls would count as nested in it."""
     ms.nn.cell._pynative_executor.clear_res()

@@ -39,6 +39,7 @@ FEATURES = (
     Feature(
         "building and compiling a program",
         {
+            ".context": "_get_mode",
             ".nn:Cell": "_cells _params _buffers _primitives _forward_pre_hook _forward_hook",
             ".nn.cell": "_cell_graph_executor.compile _cell_graph_executor._get_func_graph_proto",
             ".ops.function.random_func": "_set_prim_op_user_data",

@@ -11,21 +11,27 @@ Shared = Sequence[Parameter]
 """The weights that all tensor-parallel partitions use."""
 
 
+def stop_tracked_gradient(weight: Parameter) -> Tensor:
+    """Skip `stop_gradient`, which takes as long as a kernel's launch, unless the startup trace tracks the weight."""
+    return ops.stop_gradient(weight) if weight.requires_grad else weight
+
+
 class Linear(nn.Cell):  # type: ignore[misc]
     """A projection with an optional bias and LoRA adapter."""
 
     takes_half_weights = True
 
-    def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None") -> None:
+    def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None", is_eager: bool = False) -> None:
         super().__init__()
         self.weight = weight
         self.bias = bias
         self.lora = lora
         self.is_trained = weight.requires_grad
+        self.stop_gradient = stop_tracked_gradient if is_eager else ops.stop_gradient
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
         # Without stop_gradient, MindSpore would save x for the gradient of a frozen weight.
-        y = matmul_transposed(x, self.weight if self.is_trained else ops.stop_gradient(self.weight))
+        y = matmul_transposed(x, self.weight if self.is_trained else self.stop_gradient(self.weight))
         if self.bias is not None:
             y = add_bias(y, self.bias)
         if self.lora is not None:

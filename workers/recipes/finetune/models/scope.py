@@ -168,7 +168,7 @@ class Scope:
             biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
         if self.find_rank(name):
             adapters = self.create_lora(name, widths, axis)
-        return [Linear(*each) for each in zip(weights, biases, adapters, strict=True)]
+        return [Linear(*each, is_eager=self.is_ascend) for each in zip(weights, biases, adapters, strict=True)]
 
     def find_rank(self, name: str) -> int:
         """Return the rank of a projection's adapter, or 0 if it has none."""
