@@ -11,27 +11,42 @@ ranks' placeholder weights share host memory, and each rank is admitted as if it
 Qwen3-8B runs all 36 layers with recomputation, and on eight ranks, which recompute six layers. The other rows are
 extrapolated from 2 and 3 layers, or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are
 those of two layers with a small vocabulary. Only later checkpoints count: the first one downloads frozen weights, as
-does the final hash.
+does the final hash. Short chats are unpacked records of 64 to 192 tokens, with the micro-batch size that the API
+chooses for their global batch size; they count as their mean length.
 
 The ring algorithms all-reduce fp32 gradients and bf16 tensor-parallel sums; with ZeRO-3, they gather bf16 weights
 twice per micro-batch, and reduce-scatter bf16 gradients. The kills and rescales use a small network, real arithmetic
 and a minimal controller.
 
-**The step time and MFU are estimates**, from a replay of one step's traces. The host takes 20 to 40 µs for each launch
-or wait, and three times that for an HCCL call, plus a quarter for each array. A kernel starts when it is launched and
-the previous one has ended, and takes max(FLOPs / 354 TFLOPS, operand bytes / 1.6 TB/s) divided by an efficiency of 0.7
-to 0.5, and at least 5 µs. fp32 products are four times slower, and copies to and from the host run at 20 GB/s. A
+**The host's time is measured**, as the CPU time of a rank's thread outside the emulator, with MindSpore's dispatch on
+that thread. A job trains Qwen3-8B's 36 layers at a width of 256, and the figure is the median of three whole steps.
+Before each micro-batch, the rank also runs 400 calls of `mint.mul` with their gradients: the bare operator. The time
+per layer is that of one micro-batch, with the layer's share of all other work. Weight sharding and tensor parallelism
+are timed on two ranks, without the polling for the peer. Other programs on the machine inflate these times.
+
+**The step time and MFU are estimates**, from a replay of one step's traces with the CANN version of the NPU guide. Each
+launch or wait takes the measured host time of the most similar job, plus 0 to 20 µs within CANN. An HCCL call takes
+three times that, plus a quarter for each array. A kernel starts when it is launched and the previous one has ended,
+and takes max(FLOPs / 354 TFLOPS, operand bytes / 1.6 TB/s) divided by an efficiency of 0.7 to 0.5, and at least 5 µs.
+fp32 products are four times slower, and copies to and from the host run at 20 GB/s. Below 1,024 tokens per document,
+attention's deterministic gradient is assumed to use one of 48 cores for each document and key-value head; its kernels
+for longer documents are assumed to cost nothing extra. A
 transfer starts when both ranks are ready, and takes 20 µs plus its bytes at 28 GB/s per link times that efficiency; it
-does not slow kernels down. The range pairs the optimistic and the pessimistic values, which are assumptions. The host's
-other work is omitted. MFU is 6 × active parameters × tokens / (354 TFLOPS × devices × time), or 4 × with LoRA, without
-attention. MindFormers' model cards report 31 to 34 % for other models, on hardware.
+does not slow kernels down. The range pairs the optimistic and the pessimistic values, which are assumptions.
+MFU is 6 × active parameters × tokens / (354 TFLOPS × devices × time), or 4 × with LoRA, without attention and padding.
+MindFormers' model cards report 31 to 34 % for other models, on hardware.
 """
 
 import sys
 from functools import partial
 
+from api.finetune.micro_batch import choose_micro_batch
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS
+from api.finetune.report import Report as Preview
+from api.finetune.request import FinetuneRequest, build_spec, read_fields
 from benchmarks.emulated.counts import COLUMNS, Measurement, count_kernels, measure, report_counts
 from benchmarks.emulated.elasticity import run_kills, run_rescales
+from benchmarks.emulated.host import report_host
 from benchmarks.emulated.layouts import (
     SMALL_VOCABULARY,
     report_full_fine_tuning,
@@ -40,10 +55,13 @@ from benchmarks.emulated.layouts import (
 )
 from benchmarks.emulated.models import QWEN3, QWEN3_5, QWEN3_MOE
 from benchmarks.emulated.training import LORA_RANK, STEPS, train
-from benchmarks.report import Report, options
+from benchmarks.report import Report, create_parser
 from service.planning.layouts import choices
 
 LENGTHS = 1024, 4096
+CHAT_LENGTHS = range(64, 193)
+CHAT_BATCHES = 4, 32
+"""The default global batch size, and that of the NPU guide's job on one node."""
 MAX_KERNELS_PER_LAYER = 130
 MAX_SYNCHRONIZATIONS = 6
 MIN_BF16_PERCENT = 99
@@ -87,6 +105,16 @@ def report_dense_model(report: Report, length: int) -> None:
     report.figures[f"{length} tokens"] = {"reserved": run.peak_bytes, "planned": planned}
 
 
+def report_chats(report: Report) -> None:
+    """Measure short unpacked chats, with the micro-batch size that the API chooses for them."""
+    preview = Preview(max_micro_batch_size=MAX_MICRO_BATCH_TOKENS // max(CHAT_LENGTHS))
+    for batch in CHAT_BATCHES:
+        request = FinetuneRequest(model=QWEN3.name, data=["/chats.jsonl"], device="npu", global_batch_size=batch)
+        spec = read_fields(choose_micro_batch(request, build_spec(request), preview).spec)
+        measured = measure(QWEN3, CHAT_LENGTHS, shards=spec.micro_batch_count, shard_batch=spec.shard_batch)
+        report_counts(report, f"{QWEN3.name}, {batch} short chats, {spec.shard_batch} per micro-batch", measured)
+
+
 def report_experts(report: Report) -> None:
     """Measure the mixture of experts, and repeat its shallower run with fewer experts."""
     measured = measure(QWEN3_MOE, LENGTHS[-1])
@@ -95,6 +123,11 @@ def report_experts(report: Report) -> None:
     few = count_kernels(train(QWEN3_MOE.change(num_hidden_layers=depth, num_experts=FEW_EXPERTS), measured.length))
     many = count_kernels(measured.runs[depth])
     report.goal(f"128 experts launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
+
+
+def report_linear_attention(report: Report) -> None:
+    """Measure the model with Gated DeltaNet layers."""
+    report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
 
 
 def report_checkpoint(report: Report) -> None:
@@ -128,20 +161,29 @@ def report_elasticity(report: Report) -> None:
     report.figures |= {"kills": kills, "rescales": rescales}
 
 
+SECTIONS = {
+    "host": report_host,
+    "checkpoint": report_checkpoint,
+    **{f"dense-{length}": partial(report_dense_model, length=length) for length in LENGTHS},
+    "chats": report_chats,
+    "experts": report_experts,
+    "linear-attention": report_linear_attention,
+    "full": report_full_fine_tuning,
+    "tensor": report_tensor_parallelism,
+    "layouts": report_layouts,
+    "elasticity": report_elasticity,
+}
+
+
 def main() -> int:
-    """Run the benchmark and report its goals."""
-    given = options(__doc__)
+    """Run the selected sections."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--only", choices=SECTIONS, nargs="+", help="run only these sections")
+    options = parser.parse_args()
     report = Report("npu", COLUMNS)
-    report_checkpoint(report)
-    for length in LENGTHS:
-        report_dense_model(report, length)
-    report_experts(report)
-    report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
-    report_full_fine_tuning(report)
-    report_tensor_parallelism(report)
-    report_layouts(report)
-    report_elasticity(report)
-    return report.end(given.check)
+    for section in options.only or SECTIONS:
+        SECTIONS[section](report)
+    return report.end(options.check)
 
 
 if __name__ == "__main__":

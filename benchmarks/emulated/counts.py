@@ -1,16 +1,20 @@
 """A model's row in the NPU benchmark: its counts and estimates, extrapolated to all layers."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from statistics import mean
 
-from benchmarks.emulated.estimate import OPTIMISTIC, PEAK_FLOPS, PESSIMISTIC, estimate_seconds
+from benchmarks.emulated.estimate import PEAK_FLOPS, estimate_seconds, list_assumptions
+from benchmarks.emulated.host import Workload, measure_host
 from benchmarks.emulated.models import Model
 from benchmarks.emulated.training import Run, train
 from benchmarks.report import Report, format_cell
+from workers.common.spec.model import JobFields
 
 COLUMNS = (
     *("model", "tokens", "kernels per layer", "kernels per micro-batch", "synchronizations per micro-batch"),
-    *("synchronizations per step", "compiled kinds", "bf16 FLOPs, %", "estimated step, s", "estimated MFU, %"),
+    *("synchronizations per step", "compiled kinds", "bf16 FLOPs, %", "host time per launch, µs"),
+    *("estimated step, s", "estimated MFU, %"),
 )
 
 
@@ -19,8 +23,18 @@ class Measurement:
     """Runs of a model at two depths, or one with all its layers."""
 
     model: Model
-    length: int
+    length: int | range
     runs: dict[int, Run]
+
+    @property
+    def spec(self) -> JobFields:
+        """The spec of the deepest run."""
+        return self.runs[max(self.runs)].spec
+
+    @property
+    def sample_tokens(self) -> int:
+        """The mean tokens of a sample, without padding."""
+        return self.length if isinstance(self.length, int) else round(mean(self.length))
 
     def count_per_layer(self, count: Callable[[Run], float]) -> float:
         """Return the increase of a figure with each layer."""
@@ -36,7 +50,8 @@ class Measurement:
     def compute_mfu(self, seconds: float) -> float:
         """Return the model FLOPs utilization of a step, in percent. Frozen weights need no gradient."""
         run = self.runs[max(self.runs)]
-        flops = (4 if run.spec.params["lora"] else 6) * self.model.active_parameters * self.length * run.spec.shards
+        tokens = self.sample_tokens * run.spec.shards * run.spec.shard_batch
+        flops = (4 if run.spec.params["lora"] else 6) * self.model.active_parameters * tokens
         return 100 * flops / (PEAK_FLOPS * len(run.traces) * seconds)
 
 
@@ -56,7 +71,7 @@ def count_kernels(run: Run) -> int:
     return run.micro_batch.kernels.total()
 
 
-def measure(model: Model, length: int, ranks: int = 1, **settings: object) -> Measurement:
+def measure(model: Model, length: int | range, ranks: int = 1, **settings: object) -> Measurement:
     """Train the model at its two depths."""
     runs = {depth: train(model.change(num_hidden_layers=depth), length, ranks, **settings) for depth in model.depths}
     return Measurement(model, length, runs)
@@ -73,17 +88,22 @@ def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
         * extrapolate(lambda run: run.steps[0].flops["bfloat16"])
         / extrapolate(lambda run: run.steps[0].flops.total())
     )
-    fastest = extrapolate(lambda run: estimate_seconds(run.steps, OPTIMISTIC))
-    slowest = extrapolate(lambda run: estimate_seconds(run.steps, PESSIMISTIC))
+    workload = Workload.of(measured.spec)
+    host = measure_host(workload)
+    report.figures[f"host time, {workload.name}"] = asdict(host)
+    optimistic, pessimistic = list_assumptions(host.launch_seconds)
+    fastest = extrapolate(lambda run: estimate_seconds(run.steps, optimistic))
+    slowest = extrapolate(lambda run: estimate_seconds(run.steps, pessimistic))
     report.row(
         name,
-        measured.length,
+        measured.sample_tokens * measured.spec.shard_batch,
         "" if per_layer is None else per_layer,
         round(extrapolate(count_kernels)),
         round(synchronizations),
         round(extrapolate(lambda run: run.steps[0].synchronizations)),
         ", ".join(compiled) or "none",
         bf16,
+        round(1e6 * host.launch_seconds),
         f"{format_cell(fastest)}–{format_cell(slowest)}",
         f"{measured.compute_mfu(slowest):.0f}–{measured.compute_mfu(fastest):.0f}",
     )

@@ -1,10 +1,11 @@
-"""An estimate of the time that a job's traces would take on Ascend 910Bs. Muster measured none of its constants."""
+"""An estimate of the time that a job's traces would take on Ascend 910Bs. Only the host's time is measured."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
-from service.planning.assumptions import EFFICIENCIES, HOST_BYTES_PER_SECOND, LAUNCH_SECONDS, LINK_BYTES_PER_SECOND
+from service.planning.assumptions import CANN_LAUNCH_SECONDS, EFFICIENCIES, HOST_BYTES_PER_SECOND, LINK_BYTES_PER_SECOND
 from service.planning.devices import devices
 from tests.cann.calls import Call
 from tests.cann.traces import RESOURCES, Event, Trace
@@ -18,6 +19,9 @@ MIN_KERNEL_SECONDS = 5e-6
 LAUNCHES_PER_OPERATION = 3
 """The host's cost of an HCCL operation with its events. Each of its items adds LAUNCHES_PER_ITEM."""
 LAUNCHES_PER_ITEM = 0.25
+ATTENTION_GRADIENT = "aclnnFlashAttentionUnpaddingScoreGrad"
+LONG_DOCUMENT = 1024
+VECTOR_CORES = 48
 
 
 @dataclass(frozen=True)
@@ -28,8 +32,17 @@ class Assumptions:
     efficiency: float
 
 
-PESSIMISTIC = Assumptions(max(LAUNCH_SECONDS), min(EFFICIENCIES))
-OPTIMISTIC = Assumptions(min(LAUNCH_SECONDS), max(EFFICIENCIES))
+def list_assumptions(host_seconds: float) -> tuple[Assumptions, Assumptions]:
+    """Return the optimistic and the pessimistic values, given the measured time of a launch without CANN's part."""
+    optimistic = Assumptions(host_seconds + min(CANN_LAUNCH_SECONDS), max(EFFICIENCIES))
+    return optimistic, Assumptions(host_seconds + max(CANN_LAUNCH_SECONDS), min(EFFICIENCIES))
+
+
+def count_host_launches(trace: Trace) -> float:
+    """Return how often the replay charges the host's time for a launch."""
+    events = [event for event in trace.events if event.kind not in RESOURCES]
+    items = [event.operation for event in events if event.is_transfer]
+    return len(events) - len(items) + LAUNCHES_PER_OPERATION * len(set(items)) + LAUNCHES_PER_ITEM * len(items)
 
 
 @dataclass(eq=False)
@@ -136,7 +149,22 @@ def _estimate_device_seconds(event: Event, efficiency: float) -> float:
     computing = 0.0
     if call:
         computing = call.flops / PEAK_FLOPS * (FP32_SLOWDOWN if call.tensors[0].dtype == "float32" else 1)
+        efficiency *= _find_busy_share(call)
     return max(MIN_KERNEL_SECONDS, max(moving, computing) / efficiency)
+
+
+def _find_busy_share(call: Call) -> float:
+    """Return the share of the cores that a kernel can use.
+
+    Without a long document, the deterministic gradient of attention gives each document and key-value head one core.
+    """
+    if call.name != ATTENTION_GRADIENT:
+        return 1.0
+    lengths = [end - begin for begin, end in pairwise((0, *call.arguments["query_ends"]))]
+    if max(lengths) >= LONG_DOCUMENT:
+        return 1.0
+    like_longest = sum(length**2 for length in lengths) / max(lengths) ** 2  # the longest ends last
+    return min(1.0, like_longest * call.arguments["key"].shape[1] / VECTOR_CORES)
 
 
 def _count_bytes(call: Call) -> int:

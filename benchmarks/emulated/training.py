@@ -1,11 +1,12 @@
 """Fine-tuning jobs on an emulated node in the shapes-only mode, and the steps and micro-batches in their traces."""
 
+import json
 import os
 import shutil
 import tempfile
 import time
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -73,7 +74,8 @@ class Run:
         """The second micro-batch of the first rank's second step, up to the first kernel of the third."""
         step = self.steps[0]
         table = -(-self.model.config["vocab_size"] // self.spec.params["parts"]), self.model.config["hidden_size"]
-        return Trace(step.events[slice(*find_micro_batches(step, table)[1:3])])
+        count = self.spec.micro_batch_count * self.spec.layout.model_parallel // len(self.traces)
+        return Trace(step.events[slice(*find_micro_batches(step, table, count)[1:3])])
 
 
 class ShapesOnlyRun(LocalRun):
@@ -84,36 +86,61 @@ class ShapesOnlyRun(LocalRun):
         self._memory = MemoryBudget(ranks=ranks, node_ranks=1)
 
 
-def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Json) -> Json:
+def write_tokens(folder: Path, model: Model, length: int | range, samples: int) -> Path:
+    """Write sequences of random tokens. With a range of lengths, they are separate records, as chats are."""
+    rng = np.random.default_rng(0)
+    draw = partial(rng.integers, 0, model.config["vocab_size"], dtype=np.int32)
+    if isinstance(length, int):
+        np.save(folder / "tokens.npy", draw(samples * (length + 1)))
+        return folder / "tokens.npy"
+    records = ({"input_ids": draw(count + 1).tolist()} for count in rng.choice(length, samples))
+    (folder / "tokens.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records), encoding="utf-8")
+    return folder / "tokens.jsonl"
+
+
+def build_spec(folder: Path, model: Model, length: int | range, ranks: int, settings: Json) -> Json:
     """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
     layout = settings.get("layout", {})
     batch = ranks // layout.get("tensor", 1) // layout.get("stages", 1) * MICRO_BATCHES
-    tokens = np.random.default_rng(0).integers(
-        0, model.config["vocab_size"], (STEPS + 1) * batch * (length + 1), np.int32
-    )
-    np.save(folder / "tokens.npy", tokens)
-    params = {"model": str(model.write(folder / "model")), "data": str(folder / "tokens.npy")}
-    params |= {"lora": LORA_RANK, "length": length, "validation": 0, "parts": layout.get("tensor", 1)}
+    samples = settings["steps"] * settings.get("shards", batch) * settings.get("shard_batch", 1)
+    params = {"model": str(model.write(folder / "model")), "data": str(write_tokens(folder, model, length, samples))}
+    params |= {"lora": LORA_RANK, "validation": 0, "parts": layout.get("tensor", 1)}
+    params |= {"length": length} if isinstance(length, int) else {}
     spec = {"resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch, "transport": "hccl"}
     # Skipped kernels have no values for the conformance check to compare.
     spec |= {"epochs": None, "eval_on_start": False, "conformance": "off"}
     return spec | {"checkpoint": {"every_seconds": 0}} | settings | {"params": params | settings.get("params", {})}
 
 
-def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, **settings: object) -> Run:
-    """Run a job with `workers.local`. Unless it `finishes`, it is stopped before it saves and hashes gigabytes."""
+def train(  # noqa: PLR0913
+    model: Model,
+    length: int | range,
+    ranks: int = 1,
+    *,
+    finishes: bool = False,
+    last_step: int = MEASURED_STEP,
+    timings: str = "",
+    **settings: object,
+) -> Run:
+    """Run a job with `workers.local`. Unless it `finishes`, it stops after `last_step`, before it saves gigabytes.
+
+    With `timings`, each rank writes the intervals of host_probe.py to that folder.
+    """
+    settings["steps"] = STEPS if finishes else last_step + 2
     with tempfile.TemporaryDirectory(prefix="muster-npu-") as scratch:
         folder = Path(scratch)
         node = create_node(folder, ranks, memory_gib=DEVICE_BYTES / 2**30, shapes_only=True)
         spec = read_spec(PROGRAM) | build_spec(folder, model, length, ranks, settings)
-        spec["steps"] = STEPS if finishes else STEPS + 1
         code = shutil.copytree(PROGRAM, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
         with (code / "program.py").open("a", encoding="utf-8") as file:
             file.write(SHARED_PLACEHOLDERS)
+            if timings:
+                shutil.copy(Path(__file__).with_name("host_probe.py"), code)
+                file.write(f"import_module('.host_probe', __name__).install({timings!r})\n")
         with patch.dict(os.environ, node.variables):
             run = ShapesOnlyRun(spec, code, ranks, folder / "scratch")
             try:
-                planned_at = _run_steps(run, ranks, finishes)
+                planned_at = _run_steps(run, ranks, finishes, last_step)
             finally:
                 run.end()
         traces = [trace for trace in node.read_traces() if trace.between(planned_at).calls]
@@ -121,7 +148,7 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
     return Run(model, run.spec, survey, sorted(traces, key=lambda trace: trace.events[0].size), planned_at)
 
 
-def _run_steps(run: LocalRun, ranks: int, finishes: bool) -> float:
+def _run_steps(run: LocalRun, ranks: int, finishes: bool, last_step: int) -> float:
     """Train, and return the time at which training began."""
     for _ in range(ranks):  # one at a time, because a startup needs gigabytes of host memory
         run.add()
@@ -129,14 +156,14 @@ def _run_steps(run: LocalRun, ranks: int, finishes: bool) -> float:
     planned_at = time.time()
     run.send_plan(1)
     with run.changed:
-        run.changed.wait_for(lambda: any(map(_has_ended, run.ranks)))
-    if finishes or all(each.report.step < MEASURED_STEP for each in run.ranks):  # the wait raises a failure
+        run.changed.wait_for(lambda: any(_has_ended(rank, last_step) for rank in run.ranks))
+    if finishes or all(each.report.step < last_step for each in run.ranks):  # the wait raises a failure
         run.wait_all(("finished",), 1)
     return planned_at
 
 
-def _has_ended(rank: LocalRank) -> bool:
-    return bool(rank.report.step >= MEASURED_STEP or rank.report.failure or rank.exit)
+def _has_ended(rank: LocalRank, last_step: int) -> bool:
+    return bool(rank.report.step >= last_step or rank.report.failure or rank.exit)
 
 
 def find_updates(trace: Trace) -> list[int]:
@@ -154,7 +181,7 @@ def find_updates(trace: Trace) -> list[int]:
     return ends
 
 
-def find_micro_batches(step: Trace, table: tuple[int, int]) -> list[int]:
+def find_micro_batches(step: Trace, table: tuple[int, int], count: int) -> list[int]:
     """Return the index of each micro-batch's first lookup in the embedding table, which has the shape `table`."""
     lookups = [
         index
@@ -162,7 +189,7 @@ def find_micro_batches(step: Trace, table: tuple[int, int]) -> list[int]:
         if event.call and event.call.tensors[0].shape == table and not event.call.flops
         if any(tensor.dtype.startswith("int") for tensor in event.call.tensors)
     ]
-    per_micro_batch, rest = divmod(len(lookups), MICRO_BATCHES)
+    per_micro_batch, rest = divmod(len(lookups), count)
     if rest or not lookups:
-        raise RuntimeError(f"{len(lookups)} lookups do not divide into {MICRO_BATCHES} micro-batches")
+        raise RuntimeError(f"{len(lookups)} lookups do not divide into {count} micro-batches")
     return lookups[::per_micro_batch]

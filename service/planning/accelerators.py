@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from service.planning.assumptions import LAYER_LAUNCH_SECONDS, TENSOR_LAUNCH_FACTOR
 from service.planning.devices import DeviceSpec
 from service.planning.host_path import ELEMENT_BYTES, HcclPath, HostPath
 from service.planning.search import pipelined
@@ -180,8 +181,15 @@ def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, clus
     passes = 4 if recompute == "full" else 3
     busy = 3 * forward + recomputation + all_reduces * _all_reduce_seconds(model, spread, cluster)
     busy += _exposed_gather_seconds(model.of_layer, model.hidden * model.active_inner, busy, spread, cluster)
-    floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (spread.tensor - 1))
+    floor = passes / 4 * _launch_seconds(spread, cluster)
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
+
+
+def _launch_seconds(spread: Spread, cluster: ClusterSpec) -> float:
+    """Return the host's time for a layer with full recomputation. On NPUs, that of Muster's programs is measured."""
+    if cluster.host is not None and cluster.device.is_npu:
+        return LAYER_LAUNCH_SECONDS * (TENSOR_LAUNCH_FACTOR if spread.tensor > 1 else 1)
+    return cluster.reached.floor * (1 + cluster.reached.more * (spread.tensor - 1))
 
 
 def _all_reduce_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> float:

@@ -16,3 +16,9 @@ EFFICIENCIES: Final = 0.5, 0.7
 """The share of the peak rates that kernels and links reach."""
 LAUNCH_SECONDS: Final = 20e-6, 40e-6
 """The host's time for one launch of a bare operator, or for one wait."""
+CANN_LAUNCH_SECONDS: Final = 0.0, 20e-6
+"""What CANN's tiling and launch add to the host's time that the emulator shows. Another thread may hide all of it."""
+LAYER_LAUNCH_SECONDS: Final = 12e-3
+"""The host's time for a layer of the recipe and one micro-batch, with recomputation. `benchmarks.npu` checks it."""
+TENSOR_LAUNCH_FACTOR: Final = 1.8
+"""By which tensor parallelism multiplies that time, on the emulator."""

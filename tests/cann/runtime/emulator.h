@@ -114,8 +114,17 @@ void record(const std::string &event);
 void record_count(const char *name, size_t count);
 int report(const Error &error);
 
+// stopwatch.cpp. While one exists, the thread's CPU time counts as the emulator's.
+struct Stopwatch {
+  double began = 0;
+
+  Stopwatch();
+  ~Stopwatch();
+};
+
 // Runs the body of an API call under the lock, and returns its status.
 template <class Body> int guard(Body body) {
+  Stopwatch stopwatch;
   Lock lock = lock_runtime();
   try {
     body(lock);

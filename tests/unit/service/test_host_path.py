@@ -8,11 +8,12 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from service.planning.accelerators import ClusterSpec, layer_seconds, step_seconds, update_seconds
+from service.planning.assumptions import LAYER_LAUNCH_SECONDS
 from service.planning.devices import devices
 from service.planning.host_path import HcclPath, HostPath
 from service.planning.plan import REACHED, plan_spreads, plans
 from service.planning.search import dynamic
-from service.planning.spread import Cut, Spread, count_parameters, shard_spread
+from service.planning.spread import Cut, Spread, count_parameters, shard_spread, spreads
 from service.planning.topology import Topology
 from service.planning.transformer import Transformer
 from workers.common.wire.costs import Link
@@ -113,3 +114,10 @@ def test_invalid_transport_options_are_refused(plan, option):
     ended = plan(option)
     assert ended.exit_code == 3
     assert f"{option.partition('=')[0]} is" in ended.output
+
+
+def test_short_micro_batches_on_npus_take_the_measured_host_time():
+    short = replace(LLAMA, length=16)
+    spread = next(iter(spreads(short, 1, 1)))
+    assert layer_seconds(short, spread, "full", CLUSTER) == pytest.approx(LAYER_LAUNCH_SECONDS, rel=0.05)
+    assert layer_seconds(short, spread, "full", replace(CLUSTER, host=None)) == pytest.approx(REACHED.floor, rel=0.2)
