@@ -4,9 +4,10 @@
 with the published models' shapes, and the emulator (tests/cann) skips the arithmetic of large tensors. Unless a row
 says "full", rank-8 adapters are on the default projections. A step has four micro-batches of one sequence for each
 data-parallel rank. Kernels include copies and fills within the device. Memory is the most that a process has held on
-its device, from the startup to the last step. It includes fragmentation and HCCL's buffers, but not the workspaces of
-CANN's kernels. A device has 64 × 10⁹ bytes, of which MindSpore's allocator takes at most 15/16. To fit one machine, the
-ranks' placeholder weights share host memory, and each rank is admitted as if it were alone.
+its device, from the startup to the last step. It includes fragmentation, HCCL's buffers, and by CANN's formulas the
+workspaces of attention, grouped matmul and the embedding's gradient. A device has 64 × 10⁹ bytes, of which MindSpore's
+allocator takes at most 15/16. To fit one machine, the ranks' placeholder weights share host memory, and each rank is
+admitted as if it were alone.
 
 Qwen3-8B runs all 36 layers with recomputation, and on eight ranks, which recompute six layers. The other rows are
 extrapolated from 2 and 3 layers, or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are
@@ -14,9 +15,9 @@ those of two layers with a small vocabulary. Only later checkpoints count: the f
 does the final hash. Short chats are unpacked records of 64 to 192 tokens, with the micro-batch size that the API
 chooses for their global batch size; they count as their mean length.
 
-The ring algorithms all-reduce fp32 gradients and bf16 tensor-parallel sums; with ZeRO-3, they gather bf16 weights
-twice per micro-batch, and reduce-scatter bf16 gradients. The kills and rescales use a small network, real arithmetic
-and a minimal controller.
+The ring algorithms all-reduce fp32 gradients and bf16 tensor-parallel sums; with ZeRO-3, they gather bf16 weights twice
+per micro-batch, and reduce-scatter bf16 gradients. The kills and rescales use a small network, real arithmetic and a
+minimal controller.
 
 **The host's time is measured**, as the CPU time of a rank's thread outside the emulator, with MindSpore's dispatch on
 that thread. A job trains Qwen3-8B's 36 layers at a width of 256, and the figure is the median of three whole steps.
@@ -26,15 +27,15 @@ are timed on two ranks, without the polling for the peer. Other programs on the 
 
 **The step time and MFU are estimates**, from a replay of one step's traces with the CANN version of the NPU guide. Each
 launch or wait takes the measured host time of the most similar job, plus 0 to 20 µs within CANN. An HCCL call takes
-three times that, plus a quarter for each array. A kernel starts when it is launched and the previous one has ended,
-and takes max(FLOPs / 354 TFLOPS, operand bytes / 1.6 TB/s) divided by an efficiency of 0.7 to 0.5, and at least 5 µs.
-fp32 products are four times slower, and copies to and from the host run at 20 GB/s. Below 1,024 tokens per document,
+three times that, plus a quarter for each array. A kernel starts when it is launched and the previous one has ended, and
+takes max(FLOPs / 354 TFLOPS, operand bytes / 1.6 TB/s) divided by an efficiency of 0.7 to 0.5, and at least 5 µs. fp32
+products are four times slower, and copies to and from the host run at 20 GB/s. Below 1,024 tokens per document,
 attention's deterministic gradient is assumed to use one of 48 cores for each document and key-value head; its kernels
-for longer documents are assumed to cost nothing extra. A
-transfer starts when both ranks are ready, and takes 20 µs plus its bytes at 28 GB/s per link times that efficiency; it
-does not slow kernels down. The range pairs the optimistic and the pessimistic values, which are assumptions.
-MFU is 6 × active parameters × tokens / (354 TFLOPS × devices × time), or 4 × with LoRA, without attention and padding.
-MindFormers' model cards report 31 to 34 % for other models, on hardware.
+for longer documents are assumed to cost nothing extra. A transfer starts when both ranks are ready, and takes 20 µs for
+each 4 MiB of an all-to-all, plus its bytes at 28 GB/s per link and their copies through HCCL's buffers, at that
+efficiency; it does not slow kernels down. The range pairs the optimistic and the pessimistic values, which are
+assumptions. MFU is 6 × active parameters × tokens / (354 TFLOPS × devices × time), or 4 × with LoRA, without attention
+and padding. MindFormers' model cards report 31 to 34 % for other models, on hardware.
 """
 
 import sys

@@ -1,5 +1,6 @@
 """An estimate of the time that a job's traces would take on Ascend 910Bs. Only the host's time is measured."""
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +16,8 @@ PEAK_FLOPS = devices()["910B"].flops
 FP32_SLOWDOWN = 4
 MEMORY_BYTES_PER_SECOND = devices()["910B"].bandwidth
 LINK_LATENCY_SECONDS = 20e-6
+SLICE_BYTES = 4 << 20
+"""An all-to-all of eight ranks moves this much on each link at a time: a sixteenth of the communicator's buffer."""
 MIN_KERNEL_SECONDS = 5e-6
 LAUNCHES_PER_OPERATION = 3
 """The host's cost of an HCCL operation with its events. Each of its items adds LAUNCHES_PER_ITEM."""
@@ -131,12 +134,27 @@ def _estimate_end(operation: Operation, efficiency: float) -> float | None:
     start = operation.start
     if start is None or any(matching.start is None for _, matching in operation.items):
         return None
-    ends: dict[object, float] = Counter()
-    for event, matching in operation.items:
-        queue = (event.kind, event.peer) if operation.is_concurrent else event.kind
-        seconds = LINK_LATENCY_SECONDS + event.size / (LINK_BYTES_PER_SECOND * efficiency)
-        ends[queue] = max(ends[queue], start, matching.start) + seconds
+    if operation.is_concurrent:  # each slice ends with a barrier, so one late peer delays all links
+        start = max(start, *(matching.start for _, matching in operation.items))
+        return start + _estimate_all_to_all_seconds([event for event, _ in operation.items], efficiency)
+    ends: dict[str, float] = Counter()
+    for event, matching in operation.items:  # a batch runs its sends in turn, and its receives in turn
+        seconds = LINK_LATENCY_SECONDS + _estimate_transfer_seconds(event.size, 2 * event.size, efficiency)
+        ends[event.kind] = max(ends[event.kind], start, matching.start) + seconds
     return max(ends.values())
+
+
+def _estimate_all_to_all_seconds(items: Sequence[Event], efficiency: float) -> float:
+    """Follow HcclAlltoAllV within a node, which copies a slice for each peer to its buffer before the peers read it."""
+    largest = max(event.size for event in items)
+    sent = sum(event.size for event in items if event.kind == "send")
+    latency = math.ceil(largest / SLICE_BYTES) * LINK_LATENCY_SECONDS
+    return latency + _estimate_transfer_seconds(largest, sent, efficiency)
+
+
+def _estimate_transfer_seconds(size: int, staged: int, efficiency: float) -> float:
+    """Return the time of `size` bytes on one link, and of the copies of `staged` bytes through HCCL's buffers."""
+    return (size / LINK_BYTES_PER_SECOND + 2 * staged / MEMORY_BYTES_PER_SECOND) / efficiency
 
 
 def _estimate_device_seconds(event: Event, efficiency: float) -> float:

@@ -36,8 +36,13 @@ UPDATE_KERNEL = "aclnnApplyAdamWV2"
 SHARED_PLACEHOLDERS = """
 import workers.compute.blocks.memory as memory
 memory.ResidentValues = memory.RepeatedValues
+import workers.compute.operators.fused_attention as attention
+attention.LARGE_CALL_COPIES = 4
 """
-"""Maps one tile for all placeholders, as on CPUs. Eight ranks would otherwise hold 40 GB of them on the host."""
+"""Maps one tile for all placeholders, as on CPUs. Eight ranks would otherwise hold 40 GB of them on the host.
+
+It also shrinks the largest startup case of attention, which the shapes-only mode would skip at a head size of 256.
+"""
 
 
 @dataclass(frozen=True)
