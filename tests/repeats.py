@@ -228,6 +228,8 @@ MECHANISMS = {
         repeats=[
             "conformance/test_jobs.py::test_a_dropout_after_a_tensor_parallel_sum_is_reproduced",
             "conformance/test_jobs.py::test_mixed_precision_and_compression_raise_no_alarm",
+            "conformance/test_blocks.py::test_the_recipes_blocks_agree_on_npus",
+            "conformance/test_blocks.py::test_a_users_blocks_agree_and_the_weights_do_not_change",
         ],
         sample=LOCAL,
         packages=["workers/conformance/"],

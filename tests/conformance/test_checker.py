@@ -32,7 +32,7 @@ def test_a_regroup_does_not_wait_while_the_reference_runs(tmp_path, monkeypatch)
 
     monkeypatch.setattr(checker, "check_recording", run_reference)
     monkeypatch.setattr(checker, "LOOKUP_SECONDS", 60)
-    monkeypatch.setattr(checker, "Recorder", lambda *arguments, **options: None)
+    monkeypatch.setattr(checker, "create_recorder", lambda *arguments: None)
     step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(mesh_position=0, layout=Layout())))
     check = checker.Checker(work, None, storage, lambda text: None)
     check.enter(step, 2, range(1), is_restart=False)
@@ -48,7 +48,7 @@ def test_no_further_gradients_are_needed_once_the_layout_has_a_verdict(tmp_path,
     work = work_of(validate(read_spec(CODE) | {"conformance": "on"}), CODE, 0, str(tmp_path))
     storage = FolderStorage(tmp_path)
     monkeypatch.setattr(checker, "LOOKUP_SECONDS", 60)
-    monkeypatch.setattr(checker, "Recorder", lambda *arguments, **options: SimpleNamespace(needs_all_gradients=True))
+    monkeypatch.setattr(checker, "create_recorder", lambda *arguments: SimpleNamespace(needs_all_gradients=True))
     step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(mesh_position=0, layout=Layout(optimizer=2))))
 
     def needs_all_gradients():

@@ -71,20 +71,16 @@ def check(folder, tmp_path, monkeypatch):
     return run
 
 
-def test_a_model_whose_gradients_do_not_fit_is_checked_on_streamed_weights(check):
+def test_a_model_whose_gradients_do_not_fit_is_checked_on_streamed_weights(check, monkeypatch):
+    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", "3")  # the program asserts that the reference sees no accelerator
+    monkeypatch.setenv("MUSTER_DEVICE", "npu")
     spare = iter([1])
-    assert "conformance_passed_streamed" in kinds_in(check(lambda: next(spare, 1 << 30)).reason)
+    assert "conformance_passed_streamed" in kinds_in(check(lambda: next(spare, 1 << 30), plain="devices").reason)
 
 
 def test_a_reference_that_outgrows_the_spare_memory_is_stopped(check, tmp_path):
     assert "conformance_no_memory" in kinds_in(check(lambda: 400 << 20, plain="memory").reason)
     assert list(tmp_path.iterdir()) == []
-
-
-def test_the_reference_sees_no_accelerator(check, monkeypatch):
-    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", "3")
-    monkeypatch.setenv("MUSTER_DEVICE", "npu")
-    assert "RuntimeError: ['', None]" in check(lambda: 1 << 30, plain="devices").text
 
 
 @pytest.mark.endurance

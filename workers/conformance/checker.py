@@ -86,7 +86,7 @@ class Checker:
             wait([self._submit(self._load_verdicts)], LOOKUP_SECONDS)
         if self._layout not in self._verdicts:
             spare = measure_spare_memory() // (2 * max(1, self._work.memory.node_ranks))
-            self._recorder = Recorder(engine, self._inventory, spare, is_graph=self._work.execution == "graph")
+            self._recorder = create_recorder(engine, self._inventory, spare, self._work.execution)
             self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation)
 
     @property
@@ -199,6 +199,15 @@ class Checker:
         return explain_mismatch(verdict, self._work.execution) if verdict.outcome == "failed" else verdict
 
 
+def create_recorder(engine: Step, inventory: ProgramInventory, spare_bytes: int, execution: str) -> Recorder:
+    """Return the recorder for an execution mode."""
+    if execution == "graph":
+        return Recorder(engine, inventory, spare_bytes, is_graph=True)
+    from workers.conformance.block_recorder import create_block_recorder  # graph mode supports older MindSpore releases
+
+    return create_block_recorder(engine, inventory, spare_bytes)
+
+
 def find_exemption(work: Work) -> Verdict | None:
     """Return the verdict on a job that needs no check, or None."""
     if work.conformance == "off":
@@ -228,6 +237,8 @@ def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
         remedy = Reason.of("conformance_remedy_data")
     elif "conformance_update" in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_update")
+    elif "conformance_in_block" in kinds_in(verdict.reason):
+        remedy = Reason.of("conformance_remedy_block")
     elif verdict.layout != name_layout(Layout()):
         remedy = Reason.of("conformance_remedy_layout")
     else:

@@ -26,8 +26,11 @@ from workers.memory.system import read_available_memory, read_counters, read_nod
 VERDICT_FILE = "verdict.json"
 RESERVE = 0.1
 """The fraction of the node's memory that must stay available."""
-MAX_CPU_SECONDS = 600
+MAX_CPU_SECONDS = 480
+"""Twice the time that budget.py plans for."""
 MAX_SECONDS = 1800
+MAX_ACCELERATOR_SECONDS = 540
+"""The timeouts for all reference processes of one recording. A job that has ended holds its devices meanwhile."""
 PR_SET_PDEATHSIG = 1
 NICENESS = 5
 POLL_SECONDS = 0.05
@@ -90,21 +93,30 @@ def _compare(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     layout = get_layout(recording)
     if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
         return skip(layout, Reason(*skip_reason))
-    weights = _count_bytes(parts[0].shapes)
     spare = measure_spare_memory()
+    deadline = time.monotonic() + (MAX_SECONDS if work.device == "cpu" else MAX_ACCELERATOR_SECONDS)
+    if len({part.selection is None for part in parts}) > 1:
+        return skip(layout, Reason.of("conformance_no_evidence"))
+    if (selection := parts[0].selection) is not None:
+        if selection.memory_bytes > spare:
+            return skip(layout, NO_MEMORY)
+        return _run_reference(ReferenceRequest(work, recording, "blocks"), deadline)
+    weights = _count_bytes(parts[0].shapes)
     trained = {item.parameter for part in parts for each in part.steps[0].passes[:1] for item in each.sketches}
     fits = weights + _count_bytes([parts[0].shapes[index] for index in trained]) < spare
-    verdict = _run_reference(ReferenceRequest(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
+    verdict = skip(layout, NO_MEMORY)
+    if fits:
+        verdict = _run_reference(ReferenceRequest(work, recording, "pynative"), deadline)
     if work.execution != "graph":  # only then can `build` run without allocating the weights
         lacks_memory = "conformance_no_memory" in kinds_in(verdict.reason)
         if lacks_memory:
-            return _run_reference(ReferenceRequest(work, recording, "streamed"))
+            return _run_reference(ReferenceRequest(work, recording, "streamed"), deadline)
         return verdict
     if "conformance_update_modes_differ" in kinds_in(verdict.reason):
         return msgspec.structs.replace(verdict, outcome="skipped")
     if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
-    graph = _run_reference(ReferenceRequest(work, recording, "graph"))
+    graph = _run_reference(ReferenceRequest(work, recording, "graph"), deadline)
     return _combine(verdict, graph, is_default=work.is_execution_default)
 
 
@@ -123,7 +135,7 @@ def _count_bytes(shapes: list[tuple[int, ...]]) -> int:
     return 4 * sum(math.prod(shape) for shape in shapes)
 
 
-def _run_reference(request: ReferenceRequest) -> Verdict:
+def _run_reference(request: ReferenceRequest, deadline: float) -> Verdict:
     """Run a reference process. One that is stopped leaves its verdict on the passes that it has compared."""
     environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance"]
@@ -131,7 +143,7 @@ def _run_reference(request: ReferenceRequest) -> Verdict:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
             with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
                 pipe.write(encode(request))
-            why = _watch(run)
+            why = _watch(run, deadline)
             run.kill()
         verdict = skip(get_layout(request.recording), why)
         path = Path(name, VERDICT_FILE)
@@ -144,16 +156,15 @@ def _run_reference(request: ReferenceRequest) -> Verdict:
     return verdict
 
 
-def _watch(run: "subprocess.Popen[bytes]") -> Reason:
+def _watch(run: "subprocess.Popen[bytes]", deadline: float) -> Reason:
     """Wait until the process ends or exceeds a limit, and return what happened."""
     process = psutil.Process(run.pid)
     limit = measure_spare_memory()
-    began = time.monotonic()
     while run.poll() is None:
         used, seconds = _measure_usage(process)
         if used > limit or not measure_spare_memory():
             return NO_MEMORY
-        if seconds > MAX_CPU_SECONDS or time.monotonic() - began > MAX_SECONDS:
+        if seconds > MAX_CPU_SECONDS or time.monotonic() > deadline:
             return Reason.of("conformance_too_slow", seconds=MAX_CPU_SECONDS)
         time.sleep(POLL_SECONDS)
     return NO_MEMORY if run.returncode == -signal.SIGKILL else Reason.of("conformance_crashed", code=run.returncode)

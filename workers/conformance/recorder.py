@@ -1,8 +1,9 @@
 """Recording of a rank's real training passes, by an executor that wraps the rank's own. It changes no result."""
 
+import math
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -12,14 +13,17 @@ from weakref import WeakValueDictionary
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import Activity
-from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
+from workers.compute.cells.half_storage import select_rows
+from workers.compute.device.arrays import DeviceArray, Value, is_floating, make_tensor, read_tensor, to_host
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.evaluation import evaluate, open_evaluation
 from workers.compute.engine.executor import BackwardResult, MicroBatch
-from workers.compute.engine.model import GradientObserver
+from workers.compute.engine.model import GradientObserver, Model
 from workers.compute.engine.observers import ExecutorWrapper
 from workers.compute.engine.step import Step
+from workers.compute.internals.cells import get_own_parameters
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
@@ -27,6 +31,7 @@ from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.compute.tensor_parallel.sums import CopyToPartitions, ReduceFromPartitions
 from workers.compute.transport.pipeline import Boundary
 from workers.conformance import recordings
+from workers.conformance.budget import refuse_large_graph
 from workers.conformance.generators import MASK, advance_key, digest_global_generators
 from workers.conformance.recordings import (
     Draws,
@@ -40,6 +45,7 @@ from workers.conformance.recordings import (
     Sketch,
     StateTensor,
     StepRecord,
+    WeightsFile,
     sketch,
 )
 from workers.conformance.samples import select_evaluation_batches
@@ -62,6 +68,8 @@ MAX_WEIGHT_BYTES = 64 << 20
 EVALUATION_SECONDS = 0.5
 """No further evaluation batch is begun after this time, because training waits for them."""
 MAX_DRAWS = 1 << 16
+MAX_DOWNLOADED_ELEMENTS = 1 << 14
+"""An accelerator selects the elements of a larger weight's digest itself."""
 
 
 class ProgramInventory:
@@ -75,14 +83,21 @@ class ProgramInventory:
         self._indices = {id(item): index for index, item in enumerate(parameters)}
         counts = Counter(item.name for item in parameters)
         self._names = {item.name: index for index, item in enumerate(parameters) if counts[item.name] == 1}
-        cells = reversed([*enumerate(_list_plain_cells(program))])
-        self.dropouts = {cell: index for index, cell in cells if isinstance(cell, nn.Dropout)}
+        cells = _list_plain_cells(program)
+        self.dropouts = {cell: index for index, cell in reversed([*enumerate(cells)]) if isinstance(cell, nn.Dropout)}
+        self.matrix_elements = sum(item.size for cell in cells for item in list_matrices(cell))
 
     def find(self, parameter: Parameter) -> int | None:
         """Return the index of a parameter, or of the one that it is a slice of."""
         if (info := get_slice_info(parameter)) is not None:
             return self._names.get(info.name)
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
+
+
+def list_matrices(cell: nn.Cell) -> Iterator[Parameter]:
+    """Yield the cell's own weights by which it multiplies. An embedding only looks rows up."""
+    if "Embedding" not in type(cell).__name__:
+        yield from (item for item in get_own_parameters(cell).values() if item is not None and item.ndim > 1)
 
 
 def _list_plain_cells(program: Program) -> list[nn.Cell]:
@@ -93,34 +108,25 @@ def _list_plain_cells(program: Program) -> list[nn.Cell]:
     return [cell for cell in cells if id(cell) not in hidden]
 
 
-class WeightsFile:
-    """The arrays that a rank stores beside its records."""
-
-    def __init__(self) -> None:
-        self.chunks: list[bytes] = []
-        self.size = 0
-
-    def append(self, array: Array) -> int:
-        """Copy an array, and return its position."""
-        self.chunks.append(array.tobytes())
-        self.size += array.nbytes
-        return self.size - array.nbytes
-
-
 class Recorder(ExecutorWrapper):
-    """Records the first steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
+    """Records the first steps of one rank, or only a `refusal`. It may use `spare_bytes` for copies of weights."""
 
-    def __init__(self, engine: Step, inventory: ProgramInventory, spare_bytes: int, *, is_graph: bool) -> None:
+    def __init__(
+        self, engine: Step, inventory: ProgramInventory, spare_bytes: int, *, is_graph: bool, refusal: Reason = NOTHING
+    ) -> None:
         super().__init__(engine)
         self._inventory = inventory
         self._is_graph = is_graph
         self._spare_bytes = spare_bytes
+        self._refusal = refusal
         found = {name: inventory.find(item) for name, item in self.model.parameters.items()}
         self._indices = {name: index for name, index in found.items() if index is not None}
         self._changing = {*(item.name for item in self.model.weights), *self.model.buffers}
         extra = {id(item) for item in self.model.program.extra_state}  # the optimizer may change it
-        self._changing |= {name for name in self._indices if id(self.model.parameters[name]) in extra}
-        self._step_bytes = sum(self.model.parameters[name].nbytes for name in self._changing)
+        self._extra_state = {name for name in self._indices if id(self.model.parameters[name]) in extra}
+        self._changing |= self._extra_state
+        self._described = set(self._indices)
+        """The parameters that the reference loads."""
         self._owners = {slot: weight.name for weight in self.model.tied for slot, _ in weight.uses}
         if engine.weight_exchange is not None:  # a rank also computes the gradients of weights that it does not hold
             self._owners |= engine.weight_exchange.sharding.parameters
@@ -132,22 +138,23 @@ class Recorder(ExecutorWrapper):
         self._observers: dict[int, PassRecorder] = {}
         self._skip_reason: Reason | None = None
         self._evaluation: EvaluationRecord | None = None
-        self._has_all_steps = False
+        self._is_full = False
         self._copied_bytes = 0
         self.file = WeightsFile()
-        self._updates = UpdateRecorder(engine, self._indices, self.file, min(MAX_GRADIENT_BYTES, spare_bytes // 2))
+        gradient_bytes = min(MAX_GRADIENT_BYTES, spare_bytes // 2)
+        self._updates = UpdateRecorder(engine, self._indices, self.file, gradient_bytes, is_graph=is_graph)
 
     @property
     def is_complete(self) -> bool:
         """Whether no further step needs to be recorded."""
         if self._skip_reason is not None:
             return True
-        return self._has_all_steps and self._updates.is_complete
+        return self._has_all_steps() and self._updates.is_complete
 
     @property
     def needs_all_gradients(self) -> bool:
         """See Checker.needs_all_gradients."""
-        return self._updates.fits_all_gradients
+        return self._updates.fits_all_gradients and not self._refusal
 
     def finish(self) -> RankRecording:
         """Stop recording, and return the records of the completed steps."""
@@ -155,9 +162,16 @@ class Recorder(ExecutorWrapper):
         updates.stop()
         reasons = self._skip_reason, updates.skip_reason
         skip_reason, update_skip_reason = (None if item is None else (str(item), item.parts) for item in reasons)
-        shapes = self._inventory.shapes
         return RankRecording(
-            shapes, self._steps, skip_reason, updates.records, updates.state, update_skip_reason, self._evaluation
+            self._inventory.shapes,
+            self._steps,
+            skip_reason,
+            updates.records,
+            updates.state,
+            update_skip_reason,
+            self._evaluation,
+            reads_weight=_read_loss_form(self.model, is_training=True),
+            dropouts=sorted(self._inventory.dropouts.values()),
         )
 
     @contextmanager
@@ -170,23 +184,15 @@ class Recorder(ExecutorWrapper):
             return
         age = index - self._steps[0].step if self._steps else 0
         self._updates.expect(index, is_overdue=age > STEPS[-1])
-        if self._has_all_steps or age not in STEPS:
+        with self._recording_passes(index, age):
             yield
-            return
-        if not self._steps:
-            self._evaluation = record_evaluation(self._engine, is_graph=self._is_graph)
-        pieces = self._copy_weights(index)
-        self._observers = {}
-        with self.attached():
-            yield
-        self._steps.append(StepRecord(index, pieces, [item.record for item in self._observers.values()]))
-        is_full = self._copied_bytes + self._step_bytes > min(MAX_WEIGHT_BYTES, self._spare_bytes // 2)
-        self._has_all_steps = is_full or age == STEPS[-1]
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         number = batch.key[-1]
-        if number >= MICRO_BATCHES:
+        if self._is_graph and batch.arrays and not self._steps:  # only a trace has the shapes earlier
+            self._skip_reason = refuse_large_graph(self._inventory.matrix_elements, batch.arrays) or self._skip_reason
+        if number >= MICRO_BATCHES or self._skip_reason is not None:
             return self._executor.forward(batch, run, received)
         observer = self._observers.setdefault(number, PassRecorder(number, self._generators))
         if batch.arrays:
@@ -209,10 +215,34 @@ class Recorder(ExecutorWrapper):
             observer.record.loss = result.loss, result.weight
         return result
 
+    def _has_all_steps(self) -> bool:
+        return self._is_full
+
+    @contextmanager
+    def _recording_passes(self, index: int, age: int) -> Iterator[None]:
+        if self._is_full or age not in STEPS:
+            yield
+            return
+        if not self._steps:
+            self._evaluation = record_evaluation(self._engine, is_graph=self._is_graph)
+        pieces = self._copy_weights(index)
+        self._observers = {}
+        with self.attached():
+            yield
+        self._steps.append(StepRecord(index, pieces, [item.record for item in self._observers.values()]))
+        can_copy = self._copied_bytes + self._count_step_bytes() <= min(MAX_WEIGHT_BYTES, self._spare_bytes // 2)
+        self._is_full = not can_copy or age == STEPS[-1]
+
+    def _count_step_bytes(self) -> int:
+        """Return the size of one step's copies of the weights."""
+        return sum(self.model.parameters[name].nbytes for name in self._changing & self._described)
+
     def _find_skip_reason(self, index: int) -> Reason | None:
+        if self._refusal:
+            return self._refusal
         if unknown := sorted(self._changing - self._indices.keys()):
             return Reason.of("conformance_unknown_parameter", name=unknown[0])
-        if index > 0 and self._step_bytes > self._spare_bytes:
+        if index > 0 and self._count_step_bytes() > self._spare_bytes:
             return Reason.of("conformance_no_copy", step=index + 1)
         return None
 
@@ -220,13 +250,15 @@ class Recorder(ExecutorWrapper):
         """Describe the weights, and copy those that may differ from their initial values."""
         pieces = []
         for name, number in self._indices.items():
-            if name in self._changing or not self._steps:
-                array = self.model.transfer.read(name)
-                start = self.file.append(array) if index > 0 and name in self._changing else None
-                digest = recordings.digest_elements(array, has_half_storage=name in self.model.half_stored)
-                pieces.append(Piece(number, array.shape, *_locate(self.model.parameters[name]), digest, start))
-                if start is not None:
-                    self._copied_bytes += array.nbytes
+            if name in self._described and (name in self._changing or not self._steps):
+                is_copied = index > 0 and name in self._changing
+                value = self.model.transfer.read(name) if is_copied else self.model.transfer.get_value(name)
+                start = self.file.append(to_host(value)) if is_copied else None
+                sample = _sample_elements(value)
+                digest = recordings.digest_elements(sample, has_half_storage=name in self.model.half_stored)
+                pieces.append(Piece(number, value.shape, *_locate(self.model.parameters[name]), digest, start))
+                if is_copied:
+                    self._copied_bytes += value.nbytes
         return pieces
 
     def _observe(self, batch: MicroBatch, observer: "PassRecorder") -> MicroBatch:
@@ -251,16 +283,26 @@ class Recorder(ExecutorWrapper):
 
 
 class UpdateRecorder:
-    """Records consecutive calls of `Step.apply`: the gradients that they get, and how they change the weights."""
+    """Records consecutive updates: the gradients that they get, and how they change the weights.
 
-    def __init__(self, engine: Step, indices: Mapping[str, int], file: WeightsFile, spare_bytes: int) -> None:
+    If not all gradients fit, it records a sample of the weights that this rank updates.
+    """
+
+    def __init__(
+        self, engine: Step, indices: Mapping[str, int], file: WeightsFile, spare_bytes: int, *, is_graph: bool
+    ) -> None:
         self._engine = engine
         self._model = engine.model
         self._indices = indices
         self._file = file
         self._spare_bytes = spare_bytes
-        self._update_bytes = sum(4 * item.size for item in self._model.weights)
-        self.fits_all_gradients = self._update_bytes <= spare_bytes
+        weights = self._model.weights
+        self.fits_all_gradients = sum(4 * item.size for item in weights) <= spare_bytes
+        # User code may couple the weights' updates, and graph mode may slice a weight across ranks.
+        self._can_sample = not (self._model.has_custom_update or is_graph)
+        recorded = weights if self.fits_all_gradients else _sample_weights(self._model.update.updated, spare_bytes)
+        self.names = [item.name for item in recorded]
+        self._update_bytes = sum(4 * item.size for item in recorded)
         self._next_step: int | None = None
         self.records: list[OptimizerUpdate] = []
         self.state: dict[str, StateTensor] = {}
@@ -286,7 +328,8 @@ class UpdateRecorder:
         # Before step 1, the optimizer has its initial state, which the reference creates itself.
         names = [name for name in self._model.parameters if name.startswith(prefix)] if index > 0 else []
         self._spare_bytes -= sum(self._model.parameters[name].nbytes for name in names)
-        if self._update_bytes > self._spare_bytes:
+        has_sample = self._can_sample and index == 0
+        if self._update_bytes > self._spare_bytes or not (self.fits_all_gradients or has_sample):
             self.skip_reason = Reason.of("conformance_update_too_large")
             self.stop()
             return
@@ -303,20 +346,24 @@ class UpdateRecorder:
             yield None
             return
         scale = np.float32(self._model.loss_scale)
-        gradients = [self._describe(name, self._file.append(x / scale)) for name, x in self._model.gradients.items()]
-        before = {item.name: self._read_weight(item.name) for item in self._model.update.updated}
+        gradients = [self._describe(x, self._file.append(self._model.gradients[x] / scale)) for x in self.names]
+        updated = {item.name for item in self._model.update.updated}
+        before = {name: self._read_weight(name) for name in self.names if name in updated}
         clipped: list[tuple[Piece, bytes]] = []
-        yield lambda tensors: clipped.extend(self._sketch_clipped(tensors))
+        yield lambda tensors: clipped.extend(self._sketch_clipped(tensors, before))
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
-        self.records.append(OptimizerUpdate(step, gradients, changes, clipped))
+        is_sampled = not self.fits_all_gradients
+        norm = math.sqrt(stats.squares) / float(scale) if is_sampled and stats.squares is not None else None
+        self.records.append(OptimizerUpdate(step, gradients, changes, clipped, is_sampled, norm))
         is_full = (len(self.records) + 1) * self._update_bytes > self._spare_bytes
         if is_full or len(self.records) == UPDATES:
             self.stop()
 
-    def _sketch_clipped(self, gradients: Sequence[Tensor]) -> Iterator[tuple[Piece, bytes]]:
+    def _sketch_clipped(self, gradients: Sequence[Tensor], names: Collection[str]) -> Iterator[tuple[Piece, bytes]]:
         for weight, gradient in zip(self._model.update.updated, gradients, strict=True):
-            values = sketch(read_tensor(gradient)) / np.float32(self._model.scale)
-            yield self._describe(weight.name), values.tobytes()
+            if weight.name in names:
+                values = sketch(read_tensor(gradient)) / np.float32(self._model.scale)
+                yield self._describe(weight.name), values.tobytes()
 
     def _read_weight(self, name: str) -> Array:
         return self._model.transfer.read(name).astype(np.float32)
@@ -324,6 +371,31 @@ class UpdateRecorder:
     def _describe(self, name: str, start: int | None = None) -> Piece:
         parameter = self._model.parameters[name]
         return Piece(self._indices[name], tuple(parameter.shape), *_locate(parameter), 0, start)
+
+
+def _sample_weights(weights: Sequence[Parameter], spare_bytes: int) -> list[Parameter]:
+    """Return one weight of each shape, from the smallest on, as long as the gradients of all updates fit."""
+    sample = []
+    for item in sorted({tuple(item.shape): item for item in weights}.values(), key=lambda item: item.size):
+        spare_bytes -= UPDATES * 4 * item.size
+        if spare_bytes >= 0:
+            sample.append(item)
+    return sample
+
+
+def _sample_elements(value: Value) -> Array:
+    """Return the elements that a weight's digest covers. A simulated device cannot gather bfloat16."""
+    positions = recordings.select_elements(value.size)
+    is_large = value.size > MAX_DOWNLOADED_ELEMENTS and is_floating(value.dtype)
+    if isinstance(value, DeviceArray) and is_large and not is_cpu_target():
+        return read_tensor(select_rows(value.tensor.reshape(-1), make_tensor(positions)))
+    return np.asarray(to_host(value).flat[positions])
+
+
+def _read_loss_form(model: Model, *, is_training: bool) -> bool | None:
+    """See RankRecording.reads_weight."""
+    reader = model.network.loss_readers[is_training]
+    return reader.reads_weight if reader.has_read_weight else None
 
 
 def record_evaluation(engine: Step, *, is_graph: bool) -> EvaluationRecord | None:
@@ -351,7 +423,8 @@ def record_evaluation(engine: Step, *, is_graph: bool) -> EvaluationRecord | Non
     if not records:  # every part is shorter than a batch
         return None
     metrics = aggregate_metrics(StepRecords(pack_records(records)), EVALUATION_PREFIX)
-    return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})
+    metrics = {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()}
+    return EvaluationRecord(digests, metrics, _read_loss_form(engine.model, is_training=False))
 
 
 def _locate(parameter: Parameter) -> tuple[int, int]:
@@ -363,8 +436,9 @@ def _locate(parameter: Parameter) -> tuple[int, int]:
 class PassRecorder:
     """Records which random numbers a micro-batch used, and the outputs of its blocks. See PassObserver."""
 
-    def __init__(self, number: int, generators: Mapping[Hashing, int | None]) -> None:
+    def __init__(self, number: int, generators: Mapping[Hashing, int | None], *, has_outputs: bool = True) -> None:
         self.record = Pass(number)
+        self._has_outputs = has_outputs
         self._generators = generators
         self._keyed: dict[Hashing, tuple[tuple[int, ...], int]] = {}
         self._seeded: tuple[tuple[int, ...], int] | None = None
@@ -384,7 +458,7 @@ class PassRecorder:
     def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
         """See PassObserver.note_outputs."""
         first = next((item for item in outputs if is_floating(item.dtype)), None)
-        if first is not None:
+        if first is not None and self._has_outputs:
             self.record.outputs.append(OutputSketch(index, block, sketch(to_host(first)).tobytes()))
 
     def report(self, publish: Any, activity: Activity) -> None:

@@ -32,6 +32,26 @@ class Unchecked(Exception):
     """The comparison cannot be made. The argument says why."""
 
 
+class WeightsFile:
+    """The arrays that a rank stores beside its records."""
+
+    def __init__(self) -> None:
+        self.chunks: list[bytes] = []
+        self.size = 0
+
+    def append(self, array: Array) -> int:
+        """Copy an array, and return its position."""
+        self.chunks.append(array.tobytes())
+        self.size += array.nbytes
+        return self.size - array.nbytes
+
+    def extend(self, other: "WeightsFile") -> int:
+        """Add the arrays of another file, and return the position of its first."""
+        self.chunks += other.chunks
+        self.size += other.size
+        return self.size - other.size
+
+
 class Piece(msgspec.Struct, frozen=True):
     """A parameter, or the slice of it that a rank holds, before a step."""
 
@@ -81,6 +101,92 @@ class OutputSketch(msgspec.Struct, frozen=True):
     values: bytes
 
 
+class StoredArray(msgspec.Struct, frozen=True):
+    """An array in the rank's weights file. Its position is relative to `Pass.start`."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    start: int
+
+
+class Outline(msgspec.Struct, frozen=True):
+    """The structure of a block's arguments or result."""
+
+    kind: str
+    """tensor, constant, tuple, list, dict, or object for anything else."""
+    value: bool | int | float | str | None = None
+    """The constant, or the tensor's position among the block's inputs or outputs."""
+    children: list["Outline"] = []
+    keys: list[int | str] = []
+
+
+class BlockInput(msgspec.Struct):
+    """A tensor among a block's arguments, and the sketch of its gradient."""
+
+    values: StoredArray
+    gradient: bytes | None = None
+
+
+class BlockOutput(msgspec.Struct):
+    """A tensor that a block returns. If the block is compared, it has the sketch of its values, and its gradient."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    values: bytes | None = None
+    gradient: StoredArray | None = None
+
+
+class HeadRecord(msgspec.Struct):
+    """A call of the partitions of a `ctx.VocabCrossEntropy`. See reference/heads.py."""
+
+    position: tuple[int, ...]
+    block: str
+    tokens: list[int]
+    """The ones that are compared."""
+    token_count: int
+    """The number of those that have a label."""
+    hidden: StoredArray
+    labels: StoredArray
+    outputs: StoredArray
+    gradient: StoredArray | None = None
+    """That of the outputs."""
+    hidden_gradient: bytes | None = None
+    """The sketch of the rows of `tokens`."""
+
+
+class BlockRecord(msgspec.Struct):
+    """A call of a block. Only one that is compared has `arguments`."""
+
+    call: int
+    block: str
+    result: Outline
+    outputs: list[BlockOutput]
+    arguments: Outline | None = None
+    inputs: list[BlockInput] = []
+    heads: list[HeadRecord] = []
+
+
+class BlockGradient(msgspec.Struct, frozen=True):
+    """The sketch of a weight's gradient in the call at `position`. Of an output head's table, it covers some `rows`."""
+
+    position: tuple[int, ...]
+    parameter: int
+    values: bytes
+    rows: list[int] = []
+
+
+class BlockSelection(msgspec.Struct, frozen=True):
+    """The blocks that are compared in place of whole passes."""
+
+    parameters: dict[str, list[int]]
+    """The parameters that each one reads."""
+    trained: frozenset[int]
+    memory_bytes: int
+    """The estimated peak of the reference process."""
+    pass_cost: tuple[str, Json | None]
+    """The message that says what a whole pass would cost."""
+
+
 class Pass(msgspec.Struct):
     """What was computed for one micro-batch. Only the last pipeline stage has the loss."""
 
@@ -93,6 +199,11 @@ class Pass(msgspec.Struct):
     draws: list[Draws] = []
     segments: list[GeneratorSegment] = []
     outputs: list[OutputSketch] = []
+    blocks: list[BlockRecord] = []
+    """With a BlockSelection, these replace `sketches` and `outputs`. Only the first tensor-parallel rank has them."""
+    block_gradients: list[BlockGradient] = []
+    start: int = 0
+    """The position of the blocks' arrays in the rank's weights file."""
 
 
 class StepRecord(msgspec.Struct, frozen=True):
@@ -113,6 +224,10 @@ class OptimizerUpdate(msgspec.Struct, frozen=True):
     """The sketch of the change of each weight that this rank updated."""
     clipped: list[tuple[Piece, bytes]] = []
     """The sketch of the gradient that the optimizer got for each of these weights, without its own loss scale."""
+    is_sampled: bool = False
+    """Whether only some weights are recorded."""
+    norm: float | None = None
+    """The job's norm of all gradients, if only some are recorded."""
 
 
 class StateTensor(msgspec.Struct, frozen=True):
@@ -128,6 +243,8 @@ class EvaluationRecord(msgspec.Struct, frozen=True):
     samples: dict[int, int]
     """A digest of the columns, by batch number."""
     metrics: dict[str, float]
+    reads_weight: bool | None = None
+    """See RankRecording.reads_weight."""
 
 
 class RankRecording(msgspec.Struct, frozen=True):
@@ -147,6 +264,11 @@ class RankRecording(msgspec.Struct, frozen=True):
     evaluation: EvaluationRecord | None = None
     python_difference: tuple[str, Json | None] | None = None
     """The rank's warning that its graphs differ from the program's Python code, perhaps only in later steps."""
+    selection: BlockSelection | None = None
+    reads_weight: bool | None = None
+    """If the loss returns a pair of scalars, whether the job reads it as (sum, weight)."""
+    dropouts: list[int] = []
+    """The indices of the dropout layers. They are others on the CPU if the program has cells for each device."""
 
 
 class ReferenceRequest(msgspec.Struct, frozen=True):
@@ -155,7 +277,7 @@ class ReferenceRequest(msgspec.Struct, frozen=True):
     work: Work
     recording: str
     """The key prefix of the recording."""
-    method: Literal["pynative", "streamed", "graph"]
+    method: Literal["pynative", "streamed", "graph", "blocks"]
     """`streamed` runs only the forward pass, in PyNative mode, on weights in a memory-mapped file."""
 
 
@@ -182,9 +304,13 @@ def expand_sketch(values: Array, shape: tuple[int, ...]) -> Array:
     return flat.reshape(shape)
 
 
-def digest_elements(array: Array, *, has_half_storage: bool = False) -> int:
-    """Return a digest of evenly spaced elements. The reference holds a half-stored weight in float32."""
-    sample = array.flat[:: array.size // DIGEST_ELEMENTS + 1]
+def select_elements(size: int) -> Array:
+    """Return the evenly spaced positions of the elements that a weight's digest covers."""
+    return np.arange(0, size, size // DIGEST_ELEMENTS + 1)
+
+
+def digest_elements(sample: Array, *, has_half_storage: bool = False) -> int:
+    """Return the digest of a weight, given those elements. The reference holds a half-stored weight in float32."""
     return xxhash.xxh3_64_intdigest((sample.astype(np.float32) if has_half_storage else sample).tobytes())
 
 

@@ -50,7 +50,7 @@ def misbehave_in_reference(params):
         held = [np.ones(1 << 24, np.uint8) for _ in range(64)]
         time.sleep(60 * bool(held))
     if params.get("plain") == "devices":
-        raise RuntimeError(repr([os.environ.get(name) for name in ("ASCEND_RT_VISIBLE_DEVICES", "MUSTER_DEVICE")]))
+        assert [os.environ.get(name) for name in ("ASCEND_RT_VISIBLE_DEVICES", "MUSTER_DEVICE")] == ["", None]
 
 
 def build(ctx):

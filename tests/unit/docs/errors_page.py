@@ -167,14 +167,17 @@ NESTED = {
     "conformance_data.difference": (
         "conformance_(size|row_columns|fixed_epochs|other_values|pairing|frequency|source_share|source_order)"
     ),
-    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs)",
+    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs|passes|block)",
     "conformance_part_skipped.why": (
         "conformance_(limits|model_parallel|random|evaluation_overflow|update_too_large|no_update|partial_state)"
-        " conformance_(other_trained|gradient_not_finite)"
+        " conformance_(other_trained|gradient_not_finite|pass_cost|needs_passes|other_calls|block_not_finite)"
     ),
     "conformance_mismatch.remedy": "conformance_remedy_.*",
-    "conformance_difference.what": "conformance_(loss|tensor)",
-    "conformance_tensor.what": "conformance_(output|gradient|buffer|update|clipped)",
+    "conformance_difference.what": "conformance_(loss|tensor|in_block)",
+    "conformance_tensor.what": (
+        "conformance_(output|gradient|buffer|update|clipped|block_output|input_gradient|head_(output|gradient|input))"
+    ),
+    "conformance_too_large.why": "conformance_(no_blocks|blocks_cost|side_channel|block_result)",
     "advice_takes.what": "advice_meant",
     "all_refused.why": "class_differs probe_differs",
     "closed.nodes": "closed_node",
@@ -243,6 +246,7 @@ CONTEXTS = {
     "*A part of a conformance verdict:* {}": (
         "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped)"
         " conformance_(stream_agrees|sources_agree|source_pipelines|overlap_unchecked|average)"
+        " conformance_(head_agrees|sampled_updates_agree)"
     ),
     "*An error that concerns a part of a mixture:* {}": "mixture_in_(phase|source)",
     "*A note at the start of a job with a mixture:* {}": "mixture_plan",

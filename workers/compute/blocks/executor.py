@@ -22,13 +22,14 @@ from workers.compute.blocks.dependencies import FollowedPass, MarkingTape, Stage
 from workers.compute.blocks.differentiation import clear_shape_cache, copying_saved
 from workers.compute.blocks.forward import BlockNetwork, Outputs
 from workers.compute.blocks.structure import Block
-from workers.compute.blocks.tape import CallRecord, Variable, add
+from workers.compute.blocks.tape import CallRecord, Tape, Variable, add
 from workers.compute.blocks.tracing import Example, Traced, run_trace
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import LINK, Value, are_equal, make_full, make_zeros, read_scalars, view_tensor
 from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.internals import autograd
+from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.transport.pipeline import Boundary
 from workers.numerics.placement import OutputId
 
@@ -55,6 +56,22 @@ class VirtualStage:
     """The buffers that a later stage holds."""
     windowed: Collection[str] = ()
     """With weight sharding, the parameters that have values only while their blocks run."""
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedCall:
+    """A call of a block by the code between the blocks, or of a `ctx.Sum` within a block."""
+
+    position: tuple[int, ...]
+    """The index of the call at each level of nesting."""
+    block: Block
+    inputs: Sequence[Variable]
+    tree: Tree
+    tape: Tape
+
+
+CallObserver = Callable[[ObservedCall, Callable[[], Outputs]], Outputs]
+"""Takes a call and the function that computes it, and returns that function's result."""
 
 
 class BlockExecutor:
@@ -86,6 +103,8 @@ class BlockExecutor:
         self.copied_buffers = [blocks.store.parameters[name] for name in model.buffers] if saves_buffers else []
         self.block_buffers = {call.block: sorted(model.buffers.keys() & call.parameters) for call in traced.trace.calls}
         self._examples = {_describe_batch(traced.batch): traced.examples}
+        self.observe_call: CallObserver | None = None
+        """Observes the passes that begin while it is set."""
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples. Every stage derives masks and positions from the columns itself."""
@@ -163,6 +182,7 @@ class StagePass(FollowedPass):
         self._stage = stage
         self._traced = executor.traced
         self._model = executor.model
+        self._observe_call = executor.observe_call
         omitted = {*filter(self._is_planned, outputs)}.difference(stage.receives)
         self._omitted = omitted
         tape = MarkingTape(executor.blocks.store.parameters, self.flow, omitted.__contains__)
@@ -293,7 +313,11 @@ class StagePass(FollowedPass):
         inputs = self.tape.cut(tensors)
         recomputes = autograd.is_recording() and self.blocks.structure.is_recomputed(block)
         compute = self._checkpoint if recomputes else self.compute
-        outputs, tree = compute(index, block, inputs, tree)
+        if self._observe_call is None:
+            outputs, tree = compute(index, block, inputs, tree)
+        else:
+            call = ObservedCall((index,), block, inputs, tree, self.tape)
+            outputs, tree = self._observe_call(call, partial(compute, index, block, inputs, tree))
         # The last two calls give the network's own outputs and the loss, which are not rounded.
         is_inner_call = block.cells and index < len(self._traced.examples) - 2
         if is_inner_call and self.blocks.precision.activations == "fp16":
@@ -304,7 +328,11 @@ class StagePass(FollowedPass):
         return outputs, tree
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
-        outputs = super()._execute(block, inputs, tree)
+        if self._observe_call is not None and isinstance(block.function, Sum) and len(self._position) > 1:
+            call = ObservedCall(tuple(self._position), block, inputs, tree, self.tape)
+            outputs = self._observe_call(call, partial(super()._execute, block, inputs, tree))
+        else:
+            outputs = super()._execute(block, inputs, tree)
         # A graph copies a value before it overwrites it, but its backward pass reads the final one from the buffer.
         may_read_buffers = self.blocks.compiles and self._model.buffers
         if may_read_buffers and any(item.requires_grad for item in outputs[0]):

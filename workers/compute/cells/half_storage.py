@@ -95,16 +95,17 @@ def read_rows(table: Tensor, rows: slice | Array | Tensor, dtype: Any = ms.float
     if isinstance(rows, np.ndarray):
         rows = make_tensor(rows.astype(np.int32))
     if not has_half_storage(table):
-        return _select_rows(table, rows)
+        return select_rows(table, rows)
     stored = view_tensor(get_storage(table))
     if not isinstance(stored, DeviceArray):
         return upcast_to_tensor(stored[rows if isinstance(rows, slice) else rows.asnumpy()], dtype)
     if is_cpu_target() and not isinstance(rows, slice):  # a simulated device cannot gather bfloat16
-        return convert(_select_rows(upcast_to_tensor(stored), rows), dtype)
-    return convert(_select_rows(stored.tensor, rows), dtype)
+        return convert(select_rows(upcast_to_tensor(stored), rows), dtype)
+    return convert(select_rows(stored.tensor, rows), dtype)
 
 
-def _select_rows(table: Tensor, rows: slice | Tensor) -> Tensor:
+def select_rows(table: Tensor, rows: slice | Tensor) -> Tensor:
+    """Return a range or a selection along the first axis."""
     if isinstance(rows, slice):
         return table[rows]
     # CANN would compile `gather` for each shape.

@@ -32,6 +32,11 @@ class RecordedDraws:
         self._is_guessing = False
         self._unrecorded_draws = 0
 
+    def renumber(self, indices: Sequence[int]) -> None:
+        """Give the dropout layers, in their order, the indices that they have in the job."""
+        if len(indices) == len(self._dropouts):
+            self._dropouts = dict(zip(sorted(self._dropouts, key=self._dropouts.__getitem__), indices, strict=True))
+
     def install_in_pynative_mode(self) -> None:
         """Route the random operators that Muster supports to this object, for the rest of the process."""
         plain = nn.Dropout.construct

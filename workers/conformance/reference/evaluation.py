@@ -38,6 +38,9 @@ class EvaluationComparison:
         if not self._wanted.names:
             return Finding(note=self._describe_host_metrics())
         self._runner.network.forget_loss_form()
+        if self._job.reads_weight is not None and self._wanted.sums is None:
+            with evaluating(self._runner.network.roots):
+                self._runner.settle_loss_form(self._first, is_weighted_in_job=self._job.reads_weight)
         plain = self._evaluate()
         if not np.isfinite(plain).all():
             raise Unchecked(Reason.of("conformance_not_finite"))
@@ -91,7 +94,7 @@ class EvaluationComparison:
                     totals.append([*network.compute_sums(sums, columns, self._names), len(batch.ids)])
                 for index, before in buffers.items():
                     network.get_values(index)[...] = before
-            if runner.decide_loss_form(is_weighted_in_job=self._is_weighted_in_job(totals)):
+            if runner.decide_loss_form(self._first, is_weighted_in_job=self._is_weighted_in_job(totals)):
                 return self._evaluate(change)
         *values, weight = np.sum(totals, axis=0)
         with np.errstate(all="ignore"):

@@ -58,11 +58,11 @@ def create_loss_function(
 
     def compute_loss(*batch: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         if loss is None:
-            return _weigh(forward(*batch), batch[0].shape[0], is_weighted)
+            return weigh_loss(forward(*batch), batch[0].shape[0], is_weighted)
         outputs = forward(*batch[:-1])
         if before_loss is not None:
             before_loss()
-        return _weigh(loss(outputs, batch[-1]), batch[0].shape[0], is_weighted)
+        return weigh_loss(loss(outputs, batch[-1]), batch[0].shape[0], is_weighted)
 
     return compute_loss
 
@@ -96,7 +96,8 @@ def bind_network(network: nn.Cell, names: Names, inputs: int, *, is_graph: bool)
     return forward
 
 
-def _weigh(value: Any, samples: int, is_weighted: bool) -> tuple[Tensor, Tensor, Tensor]:
+def weigh_loss(value: Any, samples: int, is_weighted: bool) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the sum and the weight that a loss's return value means, and the kind of its second value."""
     kind = NO_SCALAR
     if isinstance(value, dict):
         value = value["loss"]

@@ -4,7 +4,7 @@ import math
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import mindspore as ms
@@ -34,6 +34,7 @@ from workers.numerics.state import Array
 from workers.program import Program
 
 HALF_TYPES = ms.float16, ms.bfloat16
+MAX_PLACEHOLDER_ELEMENTS = 1 << 26
 
 
 class PlainNetwork:
@@ -48,7 +49,14 @@ class PlainNetwork:
         self._initial = InitialWeights(program, request.work.seed)
         self.names = _name_parameters(self.cells, self.parameters)
         self.trainable = _list_trainable(program)
-        self._allocate()
+        self.shapes = [tuple(item.shape) for item in self.parameters]
+        self.resident: Collection[int] = range(len(self.parameters))
+        """The parameters that have memory of their own."""
+        self._placeholder = np.empty(0, np.float32)
+        if request.method == "blocks":
+            self.hold(())
+        else:
+            self._allocate()
         enter_training_mode(program)
         self.is_weighted: bool | None = None
         """Whether a returned pair of scalars is (sum, weight). None until that is decided."""
@@ -77,6 +85,28 @@ class PlainNetwork:
         """Give a parameter the job's initial values."""
         self.get_values(index)[...] = 0
         self._initial.fill(self.parameters[index], self.get_values(index))
+
+    def hold(self, indices: Collection[int]) -> None:
+        """Give memory only to these parameters and `extra_state`.
+
+        The others share NaNs or, if they are very large, have zeros that take no memory until they are written.
+        """
+        extra = {id(item) for item in self.program.extra_state}
+        self.resident = {*indices, *(index for index, item in enumerate(self.parameters) if id(item) in extra)}
+        sizes = [size for size in map(math.prod, self.shapes) if size <= MAX_PLACEHOLDER_ELEMENTS]
+        if self._placeholder.size < max(sizes, default=0):
+            self._placeholder = np.full(max(sizes), np.nan, np.float32)
+        for index, (item, shape) in enumerate(zip(self.parameters, self.shapes, strict=True)):
+            shared = self._placeholder[: math.prod(shape)]
+            is_shared = index not in self.resident and item.dtype == ms.float32 and shared.size == math.prod(shape)
+            _bind(item, shared.reshape(shape) if is_shared else np.zeros(shape, to_numpy_type(item.dtype)))
+
+    def shrink_other_weights(self) -> None:
+        """Leave one element of each trainable weight that is not resident, so that an optimizer has little state."""
+        kept = {id(self.parameters[index]) for index in self.resident}
+        for item in self.trainable:
+            if id(item) not in kept:
+                _bind(item, np.zeros((1,) * item.ndim, to_numpy_type(item.dtype)))
 
     def create_optimizer(self) -> nn.Optimizer:
         """Call the optimizer factory, which may register hooks. Its state is not allocated."""
@@ -158,9 +188,7 @@ class PlainNetwork:
                 end = file.seek(0, os.SEEK_END)
                 start = math.ceil(end / 64) * 64
                 array = np.memmap(file, dtype, "r+", start, item.shape) if is_mapped else np.zeros(item.shape, dtype)
-                item.init = None
-                item.init_mode = None
-                item.set_data(ms.from_numpy(np.asarray(array)))
+                _bind(item, np.asarray(array))
 
     def _install_observers(self) -> None:
         """Watch the calls of cells and the registration of hooks, without changing what they compute."""
@@ -207,6 +235,12 @@ class Compiled(nn.Cell):  # type: ignore[misc]
     def construct(self, *columns: Tensor) -> Any:
         """Return the function's result."""
         return self.function(*columns)
+
+
+def _bind(parameter: Parameter, array: Array) -> None:
+    parameter.init = None
+    parameter.init_mode = None
+    parameter.set_data(ms.from_numpy(array))
 
 
 def _name_parameters(cells: Sequence[tuple[str, nn.Cell]], parameters: Sequence[Parameter]) -> list[str]:

@@ -1,6 +1,6 @@
 """Rerun of recorded passes: joins the ranks' records, and computes the same quantities in plain MindSpore."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,6 +17,7 @@ from workers.conformance.recordings import (
     ReferenceRequest,
     Unchecked,
     digest_elements,
+    select_elements,
     sketch,
 )
 from workers.conformance.reference.batches import Names
@@ -94,7 +95,7 @@ class ReferenceRunner:
         self._recording = request.recording
         self._has_gradients = request.method != "streamed"
         self._names = names
-        self._loaded: dict[int, object] = {}
+        self._loaded: dict[int, Sequence[tuple[int, Piece]]] = {}
         """The pieces that each parameter holds at present."""
 
     def run_pass(self, job: JobPass, change: Change | None = None, *, has_gradients: bool = True) -> Values:
@@ -109,7 +110,7 @@ class ReferenceRunner:
         trained = [index for kind, index in job.values if kind == "gradient" and has_gradients and self._has_gradients]
         network.draws.begin(job.draws, job.segments)
         loss, weight, gradients = network.run(columns, self._names, trained)
-        if self.decide_loss_form(is_weighted_in_job=_is_weighted_in_job(job, loss, len(columns[0]))):
+        if self.decide_loss_form(job, is_weighted_in_job=_is_weighted_in_job(job, loss, len(columns[0]))):
             return self.run_pass(job, change, has_gradients=has_gradients)
         values = {LOSS: np.array([loss]), WEIGHT: np.array([weight])}
         for (kind, index), before in buffers.items():
@@ -119,17 +120,24 @@ class ReferenceRunner:
         values |= {("gradient", index): sketch(array) for index, array in gradients.items()}
         return {key: array.astype(np.float64) for key, array in values.items()}
 
-    def decide_loss_form(self, *, is_weighted_in_job: bool) -> bool:
-        """Decide once what a returned pair means, as at the job's start. Return whether the pass must be repeated."""
-        network = self.network
-        if network.is_weighted is not None or not network.has_returned_pair:
+    def decide_loss_form(self, job: JobPass, *, is_weighted_in_job: bool) -> bool:
+        """Settle the form of a pair that the recording did not announce. Return whether the pass must be repeated."""
+        if self.network.is_weighted is not None or not self.network.has_returned_pair:
             return False
-        for index in range(len(network.parameters)):
-            network.initialize(index)
+        self.settle_loss_form(job, is_weighted_in_job=is_weighted_in_job)
+        return True
+
+    def settle_loss_form(self, job: JobPass, *, is_weighted_in_job: bool) -> None:
+        """Decide what a returned pair means, on the initial weights. Those that are loaded already are kept."""
+        network = self.network
+        buffers = {index for kind, index in job.values if kind in BUFFER_KINDS}
+        for index in network.resident:
+            is_initial = index in self._loaded and all(piece.start is None for _, piece in self._loaded[index])
+            if index in buffers or not is_initial:
+                self._loaded.pop(index, None)
+                network.initialize(index)
         is_weighted = network.probe_loss_form(unpack_columns(self.survey.batches[0, 0].columns), self._names)
         network.is_weighted = is_weighted_in_job if is_weighted is None else is_weighted
-        self.forget_weights()
-        return True
 
     def sketch_unchanged(self, job: JobPass, quantity: Quantity) -> Array | float:
         """Return the value that a buffer's quantity would have if the pass did not update the buffer."""
@@ -141,7 +149,7 @@ class ReferenceRunner:
 
     def load_weights(self, job: JobPass, change: Change | None = None) -> None:
         """Give the network the weights that the pass ran on. Raises Unchecked if they cannot be reproduced."""
-        for index in range(len(self.network.parameters)):
+        for index in self.network.resident:
             pieces = job.pieces.get(index, [])
             if self._loaded.get(index) != pieces:
                 if not pieces or any(piece.start is None for _, piece in pieces):
@@ -151,8 +159,13 @@ class ReferenceRunner:
                 self._loaded[index] = pieces
         if change is not None:
             self.forget_weights()
-            for index in job.pieces:
+            for index in job.pieces.keys() & self.network.resident:
                 change(index, self.network.get_values(index))
+
+    def hold(self, indices: Collection[int]) -> None:
+        """Keep only these parameters in memory from now on."""
+        self.network.hold(indices)
+        self.forget_weights()
 
     def forget_weights(self) -> None:
         """Note that the network's weights have changed, so that `load_weights` loads all of them again."""
@@ -168,7 +181,7 @@ class ReferenceRunner:
         target = cut_piece(self.network.get_values(piece.parameter), piece)
         if piece.start is not None:
             self.read_into(target, part, piece.start)
-        if digest_elements(target) != piece.digest:
+        if digest_elements(target.flat[select_elements(target.size)]) != piece.digest:
             raise Unchecked(Reason.of("conformance_other_weights", name=self.network.names[piece.parameter]))
 
 

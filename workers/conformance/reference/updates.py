@@ -79,6 +79,7 @@ class UpdateComparison:
         self._updates = list(zip(*(part.updates for part in parts), strict=False))
         self._tolerance = select_tolerance(request.work, is_half=self._network.is_half)
         self._trials = 0
+        self._is_sampled = any(update.is_sampled for part in parts for update in part.updates)
 
     def compare(self) -> Finding:
         """Compare in the semantics of the job's execution mode. Raises Unchecked."""
@@ -86,10 +87,10 @@ class UpdateComparison:
             raise Unchecked(Reason(*skip_reason))
         if not self._updates:
             raise Unchecked(Reason.of("conformance_no_update"))
+        agreement = self._hold_weights()
         for updates in self._updates:
             if difference := self._compare_clipping(updates):
                 return Finding(difference)
-        agreement = Reason.of("conformance_updates_agree", count=len(self._updates))
         is_graph = self._request.work.execution == "graph"
         if self._request.method == "graph" or self._has_lazy_rows():
             return Finding(self._find_difference("graph"), agreement)
@@ -105,6 +106,20 @@ class UpdateComparison:
             return Finding(difference)
         return self._compare_compiled(difference)
 
+    def _hold_weights(self) -> Reason:
+        """Free the weights that the updates do not need, and return the note for the case that these agree."""
+        network = self._network
+        recorded = {piece.parameter for update in self._updates[0] for piece in update.gradients}
+        if self._is_sampled or self._request.method == "blocks":
+            self._runner.hold(recorded)
+            network.shrink_other_weights()
+        if not self._is_sampled:
+            return Reason.of("conformance_updates_agree", count=len(self._updates))
+        if not recorded:
+            raise Unchecked(Reason.of("conformance_update_too_large"))
+        weights = {"weights": len(recorded), "total": len(network.trainable)}
+        return Reason.of("conformance_sampled_updates_agree", count=len(self._updates), **weights)
+
     def _compare_compiled(self, from_python: Reason) -> Finding:
         """Compare updates that differ from PyNative mode with graph mode, which decides only if the user chose it."""
         if difference := self._find_difference("graph"):
@@ -119,7 +134,7 @@ class UpdateComparison:
         network = self._network
         trained = {piece.parameter for update in updates for piece in update.gradients}
         reduced = self._read_gradients(updates, [network.parameters[index] for index in trained], None)
-        clipped = dict(zip(reduced, _clip(list(reduced.values()), network.program.clip_norm), strict=True))
+        clipped = dict(zip(reduced, _clip(list(reduced.values()), network.program.clip_norm, updates), strict=True))
         floor = max(FP32.floor * max(map(norm, clipped.values()), default=0.0), MIN_GRADIENT_NORM)
         for piece, values in (item for update in updates for item in update.clipped):
             job = np.frombuffer(values, np.float32)
@@ -167,7 +182,7 @@ class UpdateComparison:
             for updates in self._updates:
                 gradients = self._read_gradients(updates, optimizer.parameters, change)
                 before = {index: network.get_values(index).astype(np.float32) for index in gradients}
-                apply(_clip(list(gradients.values()), network.program.clip_norm))
+                apply(_clip(list(gradients.values()), network.program.clip_norm, updates))
                 changes += self._list_changes(updates, before)
         return changes
 
@@ -195,7 +210,8 @@ class UpdateComparison:
         indices = {id(item): index for index, item in enumerate(self._network.parameters)}
         gradients = {indices[id(item)]: np.zeros(item.shape, np.float32) for item in weights}
         pieces = [(part, piece) for part, update in enumerate(updates) for piece in update.gradients]
-        if others := gradients.keys() ^ {piece.parameter for _, piece in pieces}:
+        recorded = {piece.parameter for _, piece in pieces}
+        if others := recorded - gradients.keys() if self._is_sampled else recorded ^ gradients.keys():
             raise Unchecked(Reason.of("conformance_other_trained", name=self._network.names[min(others)]))
         for part, piece in pieces:
             self._runner.read_into(cut_piece(gradients[piece.parameter], piece), part, piece.start or 0)
@@ -305,9 +321,11 @@ def _list_nonzero_rows(gradient: Array) -> Array:
     return np.flatnonzero(gradient.reshape(len(gradient), -1).any(axis=1)).astype(np.int32)
 
 
-def _clip(gradients: list[Array], limit: float | None) -> list[Array]:
-    """Scale the gradients down to a global norm of `limit`."""
-    total = np.sqrt(sum(np.square(item, dtype=np.float64).sum() for item in gradients))
+def _clip(gradients: list[Array], limit: float | None, updates: Sequence[OptimizerUpdate]) -> list[Array]:
+    """Scale the gradients down to a global norm of `limit`. A sample of them has the job's norm."""
+    total = next((update.norm for update in updates if update.norm is not None), None)
+    if total is None:
+        total = float(np.sqrt(sum(np.square(item, dtype=np.float64).sum() for item in gradients)))
     if limit is None or total <= limit:
         return gradients
     return [np.asarray(item * np.float32(limit / total)) for item in gradients]

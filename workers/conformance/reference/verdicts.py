@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.reports import Verdict
 from workers.conformance.process import describe_error
@@ -20,6 +20,7 @@ from workers.conformance.recordings import (
     skip,
 )
 from workers.conformance.reference.batches import Names, ProgramData, compare_batch
+from workers.conformance.reference.blocks import BlockComparison
 from workers.conformance.reference.building import build_program
 from workers.conformance.reference.comparison import PassComparison, find_missing_parameter
 from workers.conformance.reference.epochs import compare_epochs
@@ -106,17 +107,43 @@ class Check:
     def _compare_passes(self) -> Iterator[Verdict]:
         request = self._request
         network = PlainNetwork(request, self._program)
-        if [tuple(item.shape) for item in network.parameters] != self._parts[0].shapes:
+        if network.shapes != self._parts[0].shapes:
             raise Unchecked(Reason.of("conformance_other_network"))
+        network.draws.renumber(self._parts[0].dropouts)
         runner = ReferenceRunner(network, request, self._storage, self._survey, self._names[0])
         self._runner = runner
+        if request.method == "blocks":
+            yield self._compare_blocks(runner)
+            return
         if missing := find_missing_parameter(runner, self._passes[0]):
             yield make_verdict(self._layout, "failed", missing)
             return
         runner.load_weights(self._passes[0])
         if request.method != "streamed":
             network.create_optimizer()
+        if forms := [part.reads_weight for part in self._parts if part.reads_weight is not None]:
+            runner.settle_loss_form(self._passes[0], is_weighted_in_job=all(forms))
         yield from _compare_passes(request, runner, self._passes)
+
+    def _compare_blocks(self, runner: ReferenceRunner) -> Verdict:
+        """Return the verdict on single blocks. It is `passed` only if all chosen ones were compared."""
+        job = self._passes[-1]  # the gradients of earlier ones have overflowed
+        place = {"step": job.step + 1, "micro_batch": job.micro_batch + 1}
+        runner.network.shrink_other_weights()
+        runner.network.create_optimizer()
+        runner.hold(())
+        blocks = BlockComparison(runner, job, self._parts, self._request.work)
+        if difference := blocks.run(self._names[0]):
+            return make_verdict(self._layout, "failed", Reason.of("conformance_difference", what=[difference], **place))
+        notes = [Reason.of("conformance_head_agrees", count=len(x.tokens), total=x.token_count) for x in blocks.heads]
+        if blocks.agreeing:
+            shape = str(self._survey.batches[job.step, job.micro_batch].columns[0].shape)
+            extent = {"count": len(blocks.agreeing), "total": blocks.call_count, "shape": shape, "layout": self._layout}
+            notes.insert(0, Reason.of("conformance_passed_blocks", names=abridge(blocks.agreeing), **extent, **place))
+        for name, error in blocks.omitted.items():
+            notes.append(_note_omission(Reason.of("conformance_part_block", name=name), self._explain(error)))
+        notes.append(_note_omission(Reason.of("conformance_part_passes"), blocks.pass_cost))
+        return make_verdict(self._layout, "skipped" if blocks.omitted else "passed", Reason.all(notes))
 
     def _list_parts(self) -> list[Part]:
         parts: list[Part] = []
@@ -150,6 +177,8 @@ class Check:
         job = self._parts[0].evaluation
         wanted = self._program.evaluate
         surveyed = self._survey.evaluation
+        if self._request.method == "blocks":
+            raise Unchecked(Reason.of("conformance_needs_passes"))
         if job is None or wanted is None or surveyed is None:
             is_parallel = len(self._parts) > 1
             raise Unchecked(Reason.of("conformance_model_parallel" if is_parallel else "conformance_no_evidence"))
