@@ -172,7 +172,8 @@ class SpeedChecks:
         model = tiny_model.write_tiled_model(folder, tiny_model.CONFIG | {"num_hidden_layers": NARROW_LAYERS})
         fields = _prepare_job(model, NARROW_LENGTH, MICRO_BATCHES_PER_RANK, 0) | {"recompute": "all"}
         seconds = NARROW_LENGTH / _fine_tune(launcher, 1, fields)[1] / NARROW_LAYERS
-        self._report.measurements.append(Measurement(Reason.of("measured_layer"), "ms", seconds, ()))
+        label = Reason.of("measured_layer")
+        self._report.measurements.append(Measurement(label, "ms", seconds, [assumed.LAYER_LAUNCH_SECONDS]))
 
 
 def _prepare_job(model: Path, length: int, micro_batches: int, lora_rank: int) -> Json:
