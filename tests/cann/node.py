@@ -16,6 +16,8 @@ from tests.cann.settings import read_settings, write_settings
 from tests.cann.traces import read_trace
 
 VERSION = "9.1.0"
+VERSIONS = "8.5.0", "9.0.0", VERSION
+"""The releases of CANN whose differences are modeled."""
 FAULTS = (
     *("out_of_memory", "hang", "lost", "flip", "unlisted"),
     *("wrong_results", "unrepeatable"),
@@ -114,6 +116,7 @@ def create_node(
     connect_timeout_s=0,
     socket_folder="",
     in_container=False,
+    version=VERSION,
 ):
     """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node.
 
@@ -121,12 +124,14 @@ def create_node(
     HCCL's links cross network namespaces only with a `socket_folder`, whose path must be short.
     With `in_container`, the driver applies its rule for containers to the device files.
     """
+    assert version in VERSIONS
     home = Path(parent, "cann").resolve()  # MindSpore looks for this name in the library's path
     folder = home / "emulator"
     device_folder = Path(device_folder or folder / "dev")
     settings = {
         "devices": devices,
         "chip": chip,
+        "version": version,
         "memory_bytes": int(memory_gib * 2**30),
         "skip_above_bytes": SHAPES_ONLY_BYTES if shapes_only else 0,
         "device_folder": device_folder,
@@ -140,7 +145,7 @@ def create_node(
     files = FILES | {"bin/npu-smi": f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(SOURCE))} exec {smi} "$@"\n'}
     for name, text in files.items():
         (home / name).parent.mkdir(parents=True, exist_ok=True)
-        (home / name).write_text(text)
+        (home / name).write_text(text.replace(VERSION, version) if name in FILES else text)
     (home / "bin/npu-smi").chmod(0o755)
     (home / "lib64").symlink_to(build())
     for each in folder / "faults", device_folder, *([folder / "traces"] if tracing else []):

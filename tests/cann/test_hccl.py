@@ -99,6 +99,15 @@ class Rank(Runtime):
         assert self.start((SEND, address, peer)) == UNSUPPORTED
         return self.HcclGroupEnd()
 
+    def start_all_to_all(self, source, sends, target, receives):
+        """Queue an all-to-all of float32, with the (offset, count) of each peer that has any."""
+
+        def pack(spans):
+            offsets, counts = zip(*(spans.get(peer, (0, 0)) for peer in range(self.count)), strict=True)
+            return (c_uint64 * self.count)(*counts), (c_uint64 * self.count)(*offsets), FLOAT32
+
+        return self.HcclAlltoAllV(source, *pack(sends), target, *pack(receives), self.communicator, self.stream)
+
     def wait(self, timeout_ms=60_000):
         return self.aclrtSynchronizeStreamWithTimeout(self.stream, timeout_ms)
 
@@ -131,7 +140,7 @@ def on_ranks(places=((0, 0), (0, 1)), killed=None, **settings):
 
         def run(tmp_path):
             context = multiprocessing.get_context("fork")
-            nodes = {index: create_node(tmp_path / str(index), 4, **settings) for index in dict(places)}
+            nodes = {index: create_node(tmp_path / str(index), 8, **settings) for index in dict(places)}
             shared = context.Barrier(len(places), timeout=60), context.RawArray("c", ROOT_INFO_BYTES)
             children = [
                 context.Process(target=run_in_child, args=[nodes[node], device, rank, *shared])
@@ -215,9 +224,9 @@ def test_operations_of_a_communicator_run_in_order_even_on_two_streams(acl):
     acl.meet()
 
 
-@on_ranks(places=[(0, 0), (0, 1), (0, 2)])
+@on_ranks(places=[(0, 0), (0, 1), (0, 2)], version="9.0.0")
 def test_only_a_group_with_a_large_item_serves_a_peer_while_another_is_late(acl):
-    acl.open()
+    acl.open(buffer_mib=2)
     x = acl.upload(np.full(1 << 16, acl.rank, np.float32))
     assert acl.start_group(*[(SEND, x, peer, 0) for peer in range(3) if peer != acl.rank]) == 0
     for count, status in (1 << 16, 0), (1 << 15, SYNC_TIMEOUT):
@@ -234,6 +243,83 @@ def test_only_a_group_with_a_large_item_serves_a_peer_while_another_is_late(acl)
     transfers = {(each.operation, each.is_concurrent) for each in acl.read_trace().events if each.is_transfer}
     assert transfers == {(3, True), (4, False)}
     assert acl.start_group((SEND, x, acl.rank, 4)) == 0  # an unmatched item, whose launch fails
+
+
+NINE_RANKS = [divmod(rank, 8) for rank in range(9)]
+
+
+def start_group_with_all(acl):
+    """Exchange two large items with each peer. The ranks 0 and 8 share a lane."""
+    acl.share_root()
+    assert acl.join(buffer_mib=2) == 0
+    count = 1 << 16
+    x, out = (acl.upload(np.zeros(count, np.float32)) for _ in range(2))
+    peers = [peer for peer in range(acl.count) if peer != acl.rank] * 2
+    acl.start_group(*[(SEND, x, peer, count) for peer in peers], *[(RECEIVE, out, peer, count) for peer in peers])
+
+
+@on_ranks(places=NINE_RANKS, version="9.0.0")
+def test_the_lanes_of_cann_9_0_deadlock_on_nine_ranks(acl):
+    start_group_with_all(acl)
+    assert acl.wait(500) == SYNC_TIMEOUT
+    acl.meet()
+
+
+@on_ranks(places=NINE_RANKS)
+def test_a_group_of_cann_9_1_is_a_batch(acl):
+    start_group_with_all(acl)
+    assert acl.wait() == 0
+    assert {each.is_concurrent for each in acl.read_trace().events if each.is_transfer} == {False}
+    acl.meet()
+
+
+@on_ranks(places=[(0, 0)], version="8.5.0")
+def test_cann_8_5_has_no_groups(acl):
+    assert acl.HcclGroupStart() == UNSUPPORTED
+
+
+@on_ranks(places=[(0, 0), (0, 1), (0, 2)])
+def test_an_all_to_all_in_a_mesh_serves_a_peer_while_another_is_late_but_needs_every_call(acl):
+    acl.open()
+    x = acl.upload(VALUES + 10 * acl.rank)
+    out = acl.upload(0 * VALUES)
+    assert acl.start_all_to_all(x, {}, x, {}) == acl.start_all_to_all(x, {1: (0, 1 << 35)}, out, {}) == PARAMETER
+    assert acl.start_all_to_all(None, {1: (0, 1)}, out, {}) == POINTER
+    assert acl.start_all_to_all(None, {}, None, {}) == 0
+    if acl.rank == 2:
+        acl.meet()
+    sends, receives = ({}, {0: (acl.rank, 2)}) if acl.rank else ({1: (1, 2), 2: (2, 2)}, {})
+    assert acl.start_all_to_all(x, sends, out, receives) == 0
+    if acl.rank == 1:
+        assert acl.wait() == 0
+    if acl.rank != 2:
+        acl.meet()
+    assert acl.wait() == 0
+    assert acl.download(out).tolist() == [[0, 0, 0, 0], [0, 1, 2, 0], [0, 0, 2, 3]][acl.rank]
+    transfers = [each for each in acl.read_trace().events if each.is_transfer]
+    assert [(each.size, each.is_concurrent) for each in transfers[:3]] == [(0, True), (0, True), (8, True)]
+    if acl.rank == 0:
+        acl.start_all_to_all(None, {}, None, {})  # rank 1 omits this call
+        acl.start_all_to_all(x, {1: (0, 1)}, out, {})
+    if acl.rank == 1:
+        acl.start_all_to_all(x, {}, out, {0: (0, 1)})
+    assert acl.wait() == (0 if acl.rank == 2 else TRANSFER_EXCEPTION)
+    acl.meet()
+
+
+@on_ranks(places=[(0, 0), (1, 0)])
+def test_an_all_to_all_across_nodes_blocks_the_host_in_every_call(acl):
+    acl.open()
+    assert acl.start_all_to_all(None, {}, None, {}) == 0
+    with ThreadPoolExecutor(1, initializer=acl.aclrtSetDevice, initargs=[0]) as pool:
+        if acl.rank:
+            acl.meet()
+        started = pool.submit(acl.start_all_to_all, None, {}, None, {})
+        if not acl.rank:
+            assert wait([started], 0.1).not_done
+            acl.meet()
+        assert started.result() == 0
+    acl.meet()
 
 
 @on_ranks(places=[(0, 0), (0, 1), (0, 2)])
@@ -268,6 +354,9 @@ def test_bad_items_are_refused_a_fault_flips_one_bit_and_sizes_must_match(acl):
     assert acl.start((SEND, x, 2)) == acl.start((SEND, x, acl.rank)) == acl.start() == PARAMETER
     assert acl.start((SEND, x, peer), dtype=INT128) == UNSUPPORTED
     assert acl.HcclSend(x, 4, FLOAT32, peer, acl.communicator, None) == POINTER
+    for count, status in (0, 0), (1 << 35, PARAMETER):
+        assert acl.HcclAllGather(x, x, count, FLOAT32, acl.communicator, acl.stream) == status
+        assert acl.HcclBroadcast(x, count, FLOAT32, acl.rank, acl.communicator, acl.stream) == status
     if acl.rank:
         acl.node.inject("hccl_flip", device=1)
     assert (acl.HcclRecv if acl.rank else acl.HcclSend)(x, 4, FLOAT32, peer, acl.communicator, acl.stream) == 0

@@ -16,7 +16,8 @@ constexpr uint32_t CONFIG_MAGIC = 0xf0f0f0f0;
 constexpr uint32_t CONFIG_CAPABILITIES = 12;
 constexpr uint32_t TIMEOUT_VERSION = 8;
 constexpr uint32_t NOT_SET = 0xffffffff;
-// A group serves its peers concurrently if one of its items is larger than this.
+constexpr uint64_t MAX_COUNT = (uint64_t(1) << 35) - 1;
+// In CANN 9.0, a group uses its lanes if one of its items is larger than this.
 constexpr size_t CONCURRENT_ITEM_BYTES = 128 << 10;
 constexpr uint32_t GROUP_LANES = 8;
 
@@ -66,7 +67,12 @@ size_t get_element_size(int type) {
   return sizes[type];
 }
 
-static void check_pointers(std::initializer_list<const void *> pointers) {
+size_t count_bytes(uint64_t count, int type) {
+  if (count > MAX_COUNT) throw Error{HCCL_PARAMETER, "a count is too large"};
+  return count * get_element_size(type);
+}
+
+void check_pointers(std::initializer_list<const void *> pointers) {
   for (const void *pointer : pointers) {
     if (!pointer) throw Error{HCCL_POINTER, "an argument is null"};
   }
@@ -240,7 +246,7 @@ std::shared_ptr<Operation> create_operation(Communicator *handle, Family family,
 }
 
 // Turns the items for the rank itself into copies.
-static void pair_own_items(Operation &operation) {
+void pair_own_items(Operation &operation) {
   auto is_own = [&](const Item &item) { return item.peer == operation.communicator->rank; };
   Items sends;
   Items receives;
@@ -262,7 +268,7 @@ static void add_item(Operation &operation, const BatchItem &item) {
   if (item.direction > BatchItem::RECEIVE) throw Error{HCCL_PARAMETER, "an item has no direction"};
   check_rank(*operation.communicator, item.peer);
   Items &items = item.direction == BatchItem::SEND ? operation.sends : operation.receives;
-  items.push_back({item.peer, check_buffer(item.address), item.count * get_element_size(item.type)});
+  items.push_back({item.peer, check_buffer(item.address), count_bytes(item.count, item.type)});
 }
 
 static void submit_items(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream) {
@@ -280,12 +286,18 @@ API int HcclBatchSendRecv(const BatchItem *items, uint32_t count, Communicator *
   });
 }
 
+static bool is_version(const std::string &prefix) {
+  static const std::string &version = *new std::string(read_setting("version"));
+  return version.starts_with(prefix + ".");
+}
+
 // A group has one operation for each communicator, on the stream of its first item.
 static void add_to_group(const BatchItem &item, Communicator *handle, Stream *stream) {
   auto entry = std::ranges::find(group, handle, [](auto &each) { return each.first->communicator.get(); });
   if (entry == group.end()) entry = group.insert(entry, {create_operation(handle, Family::GROUP, stream), stream});
   add_item(*entry->first, item);
-  if (item.count * get_element_size(item.type) > CONCURRENT_ITEM_BYTES) entry->first->lanes = GROUP_LANES;
+  if (!is_version("9.0")) entry->first->family = Family::BATCH;  // 9.1.0 avoids the lanes, which can deadlock
+  else if (count_bytes(item.count, item.type) > CONCURRENT_ITEM_BYTES) entry->first->lanes = GROUP_LANES;
 }
 
 static int transfer(const BatchItem &item, Communicator *handle, Stream *stream) {
@@ -306,6 +318,7 @@ API int HcclRecv(char *address, uint64_t count, int type, uint32_t peer, Communi
 }
 
 API int HcclGroupStart() {
+  if (is_version("8")) return report({HCCL_UNSUPPORTED, "CANN 8 has no function HcclGroupStart"});
   group_depth++;
   return OK;
 }

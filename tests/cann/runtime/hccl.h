@@ -1,6 +1,7 @@
 // HCCL's communicators, and the transfers between their processes.
 // The sources are https://gitcode.com/cann/hcomm (include/hccl, docs/zh/api_ref/comm_mgr_c, and the executors of
-// HcclBatchSendRecv and of groups) and https://gitcode.com/cann/hccl (docs/zh), for the Atlas A2 series.
+// HcclBatchSendRecv, of groups and of HcclAlltoAllV) and https://gitcode.com/cann/hccl (docs/zh), for the Atlas A2
+// series. HCOMM was read at v8.5.0, v9.0.0, v9.1.0-beta.1 and, for 9.1.0, its main branch of June 2026.
 #pragma once
 
 #include <unistd.h>
@@ -30,7 +31,7 @@ struct File {
 };
 
 // Each family of operations has its own links, so an operation matches only one of its family.
-enum class Family { SETUP, BATCH, GROUP, SINGLE, COLLECTIVE };
+enum class Family { SETUP, BATCH, GROUP, SINGLE, COLLECTIVE, ALL_TO_ALL };
 
 // The first message on a link. The sender's memory file comes with it.
 struct Greeting {
@@ -70,6 +71,7 @@ struct Item {
   std::string received = "";
   bool is_announced = false;
   bool is_done = false;
+  size_t round = 0;
 };
 using Items = std::vector<Item>;
 
@@ -82,6 +84,8 @@ struct Communicator {
   size_t buffer_bytes;
   int timeout_s;  // 0 for none
   bool is_global = true;
+  bool is_one_mesh = true;  // whether each linked peer is among the eight devices that this one has a link to
+  size_t collective_count = 0;
   File listener = File();
   std::vector<File> accepted = {};
   std::map<std::pair<Family, uint32_t>, std::shared_ptr<Link>> links = {};
@@ -95,6 +99,8 @@ struct Operation : Transfer {
   Items sends;
   Items receives;
   uint32_t lanes = 1;  // in each direction, the items whose peers are equal modulo this run one after another
+  size_t round = 0;  // the items of a round start after all those of the previous one have ended
+  size_t round_count = 1;
   std::function<void(Operation &)> combine;
   Position position;
   std::optional<Clock::time_point> start;
@@ -108,9 +114,12 @@ struct Operation : Transfer {
 // hccl.cpp
 int read_hccl_variable(const char *name, int fallback, int lowest, int highest);
 size_t get_element_size(int type);
+size_t count_bytes(uint64_t count, int type);
+void check_pointers(std::initializer_list<const void *> pointers);
 char *check_buffer(char *address);
 void check_rank(const Communicator &communicator, uint32_t rank);
 std::shared_ptr<Operation> create_operation(Communicator *handle, Family family, Stream *stream);
+void pair_own_items(Operation &operation);
 
 // Like `guard`, but it returns an HcclResult.
 template <class Body> int guard_hccl(Body body) {
@@ -130,6 +139,7 @@ std::vector<uint32_t> list_peers(const Communicator &communicator);
 using Communicators = std::map<Communicator *, std::shared_ptr<Communicator>>;
 extern Communicators &communicators;
 void wake_progress_thread();
+void attach_links(Lock &lock, Operation &operation);
 void submit(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream);
 
 }  // namespace cann

@@ -1,5 +1,5 @@
-// HCCL's collectives, which MindSpore calls for scripts. Every rank reads its peers' operands directly, so the traced
-// bytes are not those of HCCL's algorithms. Only the order of a reduction follows the ring algorithm.
+// HCCL's collectives. Every rank reads its peers' operands directly, as HCCL does in an all-to-all within a mesh. For
+// the others, the traced bytes are not those of HCCL's algorithms, and only the order of a reduction follows the ring.
 #include <algorithm>
 #include <bit>
 #include <cmath>
@@ -94,15 +94,21 @@ static void reduce(Operation &operation, Item own, char *output, int type, int r
   copy(output, result.data(), own.size);
 }
 
+// All ranks must make the same calls in the same order, also those in which they move no bytes.
+static void submit_collective(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream, const std::string &name,
+                              std::vector<int> arguments) {
+  operation->signature = std::hash<std::string>()(name) + operation->communicator->collective_count++;
+  for (int argument : arguments) operation->signature = operation->signature * 31 + argument;
+  submit(lock, operation, stream);
+}
+
 // `describe` adds the items for one peer. `arguments` must be equal on all ranks.
 static int run_collective(Communicator *handle, Stream *stream, const std::string &name, std::vector<int> arguments,
                           std::function<void(Operation &, uint32_t)> describe) {
   return guard_hccl([&](Lock &lock) {
     auto operation = create_operation(handle, Family::COLLECTIVE, stream);
-    operation->signature = std::hash<std::string>()(name);
-    for (int argument : arguments) operation->signature = operation->signature * 31 + argument;
     for (uint32_t rank = 0; rank < operation->communicator->rank_count; rank++) describe(*operation, rank);
-    submit(lock, operation, stream);
+    submit_collective(lock, operation, stream, name, arguments);
   });
 }
 
@@ -139,8 +145,9 @@ API int HcclReduceScatter(char *input, char *output, uint64_t count, int type, i
 }
 
 API int HcclAllGather(char *input, char *output, uint64_t count, int type, Communicator *handle, Stream *stream) {
+  if (count == 0) return OK;
   return run_collective(handle, stream, __func__, {type}, [=](Operation &operation, uint32_t peer) {
-    size_t size = count * get_element_size(type);
+    size_t size = count_bytes(count, type);
     add_exchange(operation, peer, check_buffer(input), check_buffer(output) + peer * size, size);
   });
 }
@@ -155,10 +162,55 @@ API int HcclAlltoAll(char *input, uint64_t count, int type, char *output, uint64
   });
 }
 
+// The memory and the counts of one direction of an all-to-all. Offsets are in elements.
+struct Side {
+  char *address;
+  const uint64_t *counts;
+  const uint64_t *offsets;
+  int type;
+
+  Item describe(uint32_t peer) const {
+    size_t size = count_bytes(counts[peer], type);
+    if (size) check_pointers({address});
+    return {peer, size ? check_buffer(address + offsets[peer] * get_element_size(type)) : nullptr, size};
+  }
+};
+
+// Beyond one mesh, HCCL first all-gathers the counts on the caller's stream, and the host waits for that stream.
+static void gather_counts(Lock &lock, Communicator *handle, Stream *stream) {
+  auto operation = create_operation(handle, Family::COLLECTIVE, stream);
+  for (uint32_t peer : list_peers(*handle)) add_exchange(*operation, peer, nullptr, nullptr, 1);
+  submit_collective(lock, operation, stream, __func__, {});
+  record("\"wait\",\"stream\"");
+  drain(lock, stream);
+}
+
+// It serves all peers at once. HCCL moves the same slice of each in a round, which cannot deadlock and is not modeled.
+API int HcclAlltoAllV(char *input, const uint64_t *send_counts, const uint64_t *send_offsets, int send_type,
+                      char *output, const uint64_t *receive_counts, const uint64_t *receive_offsets, int receive_type,
+                      Communicator *handle, Stream *stream) {
+  return guard_hccl([&](Lock &lock) {
+    check_pointers({send_counts, send_offsets, receive_counts, receive_offsets});
+    if (input && input == output) throw Error{HCCL_PARAMETER, "the buffers must be distinct"};
+    auto operation = create_operation(handle, Family::ALL_TO_ALL, stream);
+    operation->lanes = handle->rank_count;
+    for (uint32_t peer = 0; peer < handle->rank_count; peer++) {
+      if (peer == handle->rank && !send_counts[peer] && !receive_counts[peer]) continue;
+      operation->sends.push_back(Side{input, send_counts, send_offsets, send_type}.describe(peer));
+      operation->receives.push_back(Side{output, receive_counts, receive_offsets, receive_type}.describe(peer));
+    }
+    pair_own_items(*operation);
+    attach_links(lock, *operation);
+    if (!handle->is_one_mesh) gather_counts(lock, handle, stream);
+    submit_collective(lock, operation, stream, "HcclAlltoAllV", {});
+  });
+}
+
 API int HcclBroadcast(char *address, uint64_t count, int type, uint32_t root, Communicator *handle, Stream *stream) {
+  if (count == 0) return OK;
   return run_collective(handle, stream, __func__, {type, int(root)}, [=](Operation &operation, uint32_t peer) {
     check_rank(*handle, root);
-    Item item = {peer, check_buffer(address), count * get_element_size(type)};
+    Item item = {peer, check_buffer(address), count_bytes(count, type)};
     if (peer == handle->rank) return;
     // The empty items create the links between the other ranks, as every collective does.
     if (handle->rank == root) operation.sends.push_back(item);

@@ -14,6 +14,7 @@ constexpr int SOCKET_TYPE = SOCK_SEQPACKET | SOCK_NONBLOCK | SOCK_CLOEXEC;
 constexpr int CONNECT_POLL_MS = 50;
 // HCCL waits this much longer than HCCL_CONNECT_TIMEOUT.
 constexpr int CONNECT_GRACE_S = 20;
+constexpr int MESH_DEVICES = 8;
 
 // A greeting with room for one file descriptor.
 struct Envelope {
@@ -118,6 +119,7 @@ static void check_peers(Communicator &communicator, Family family, const std::ve
     }
     bool is_consistent = family == Family::SETUP || peer.buffer_bytes == self.buffer_bytes;
     if (!is_consistent) throw Error{HCCL_PARAMETER, subject + " has another buffer size"};
+    communicator.is_one_mesh &= peer.node == self.node && peer.device / MESH_DEVICES == self.device / MESH_DEVICES;
   }
 }
 

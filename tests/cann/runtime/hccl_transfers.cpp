@@ -78,12 +78,21 @@ static bool run_items(Operation &operation, Items &items, bool (*try_item)(Opera
   std::set<uint32_t> blocked_lanes;
   for (Item &item : items) {
     uint32_t lane = item.peer % operation.lanes;
-    if (item.is_done || blocked_lanes.count(lane)) continue;
+    if (item.is_done || item.round != operation.round || blocked_lanes.count(lane)) continue;
     item.is_done = try_item(operation, item);
     if (item.is_done) operation.start = Clock::now();  // the timeout applies to each wait for a peer
     else blocked_lanes.insert(lane);
   }
   return blocked_lanes.empty();
+}
+
+static bool run_rounds(Operation &operation) {
+  for (; operation.round < operation.round_count; operation.round++) {
+    bool is_sent = run_items(operation, operation.sends, try_send);
+    bool is_received = run_items(operation, operation.receives, try_receive);
+    if (!is_sent || !is_received) return false;
+  }
+  return true;
 }
 
 static void remove_operation(Operation &operation) {
@@ -101,9 +110,7 @@ static bool exchange(Operation &operation) {
     return false;
   }
   if (!operation.start) operation.start = Clock::now();
-  bool is_sent = run_items(operation, operation.sends, try_send);
-  bool is_received = run_items(operation, operation.receives, try_receive);
-  operation.is_exchanged = is_sent && is_received;
+  operation.is_exchanged = run_rounds(operation);
   if (operation.is_exchanged) remove_operation(operation);
   std::chrono::seconds timeout(communicator.timeout_s);
   bool is_overdue = timeout.count() && Clock::now() - *operation.start > timeout;
@@ -200,12 +207,20 @@ static void record_items(const char *kind, const Items &items, const Operation &
                        std::to_string(operation.number) + (operation.lanes > 1 ? ",true" : ",false");
   for (const Item &item : items) {
     record(std::string("\"transfer\",\"") + kind + "\"," + std::to_string(item.size) + "," +
-           std::to_string(item.link->peer.device) + "," + shared);
+           std::to_string(item.link ? item.link->peer.device : get_device()) + "," + shared);
   }
 }
 
+// An operation without bytes appears as an empty transfer to the rank itself, because the host may poll for it.
+static void record_operation(const Operation &operation) {
+  bool is_empty = operation.family == Family::ALL_TO_ALL && operation.sends.empty() && operation.receives.empty();
+  Items own = {Item{operation.communicator->rank, nullptr, 0}};
+  record_items("send", is_empty ? own : operation.sends, operation);
+  record_items("receive", is_empty ? own : operation.receives, operation);
+}
+
 // Links are created on first use, so the first operation with a peer blocks the host.
-static void attach_links(Lock &lock, Operation &operation) {
+void attach_links(Lock &lock, Operation &operation) {
   Communicator &communicator = *operation.communicator;
   if (!communicator.listener) throw Error{HCCL_INTERNAL, "the communicator has failed, or was closed"};
   std::set<uint32_t> peers;
@@ -228,6 +243,22 @@ static void sort_items(Operation &operation) {
   std::ranges::stable_sort(operation.receives, std::greater(), count_below);
 }
 
+// In each round of a group of CANN 9.0, each lane moves one slice, of each of its items in turn. A slice that its two
+// ranks put into different rounds can deadlock them.
+static void assign_rounds(Operation &operation, Items &items) {
+  size_t slice_bytes = operation.communicator->buffer_bytes / operation.lanes;
+  std::vector<size_t> rounds(operation.lanes);
+  Items whole = std::exchange(items, {});
+  for (size_t offset = 0; !whole.empty(); offset += slice_bytes) {
+    for (const Item &item : whole) {
+      items.push_back({item.peer, item.address + offset, std::min(item.size - offset, slice_bytes), item.link});
+      items.back().round = rounds[item.peer % operation.lanes]++;
+    }
+    std::erase_if(whole, [&](const Item &item) { return item.size <= offset + slice_bytes; });
+  }
+  operation.round_count = std::max(operation.round_count, std::ranges::max(rounds));
+}
+
 void submit(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream) {
   static size_t submitted = 0;
   attach_links(lock, *operation);
@@ -235,8 +266,11 @@ void submit(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream) {
   operation->number = ++submitted;
   operation->position = enqueue_transfer(lock, stream, operation);
   operation->communicator->operations.push_back(operation);
-  record_items("send", operation->sends, *operation);
-  record_items("receive", operation->receives, *operation);
+  record_operation(*operation);
+  if (operation->family == Family::GROUP && operation->lanes > 1) {
+    assign_rounds(*operation, operation->sends);
+    assign_rounds(*operation, operation->receives);
+  }
   if (wake_file < 0) start_progress_thread();
   wake_progress_thread();
 }
