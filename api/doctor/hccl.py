@@ -17,7 +17,6 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.hccl import HcclStatus
 from workers.tools.hccl_reports import DEGREES, KillReport, OrderingReport, SpeedReport, StartReport, StepReport, Task
 
-MAX_RANKS = 8
 MIN_MICRO_BATCHES = 4
 MICRO_BATCH_SIZE = 32
 MAX_STEPS = 5000
@@ -36,20 +35,31 @@ class Target:
     """The spec's fields that place the ranks there."""
 
 
+@dataclass(slots=True)
+class HcclFindings:
+    """What the checks have learned so far, besides their results."""
+
+    statuses: dict[str, HcclStatus] = field(default_factory=dict)
+    """What the ranks' hosts knew, by machine."""
+    covered_ranks: int = 0
+    """The weights equal the host path's on each rank count up to this one."""
+    bandwidth: float = 0.0
+    """The bytes per second that the slowest rank sent, to all its peers together, in an all-to-all of all ranks."""
+    is_full_size: bool = False
+    """Whether that all-to-all had a large model's tensors."""
+
+
 class HcclChecks:
     """The checks, of which `names` will run in that order."""
 
-    def __init__(
-        self, launcher: Launcher, target: Target, names: Sequence[str], statuses: dict[str, HcclStatus]
-    ) -> None:
-        """`statuses` receives what the ranks' hosts knew, by machine."""
+    def __init__(self, launcher: Launcher, target: Target, names: Sequence[str], findings: HcclFindings) -> None:
         self._launcher = launcher
         self._target = target
         self._remaining = list(names)
         self._stack = ExitStack()
         self._job: ProbedJob | None = None
         self._can_start = True
-        self._statuses = statuses
+        self._findings = findings
 
     def run(self, name: str) -> str:
         """Run the next check, and return what it showed. Raises CheckFailed or CheckSkipped."""
@@ -73,7 +83,7 @@ class HcclChecks:
         """Cancel the shared job."""
         if job := self._job:
             self._job = None
-            self._statuses |= {start.status.machine: start.status for start in job.list_reports(StartReport)}
+            self._findings.statuses |= {start.status.machine: start.status for start in job.list_reports(StartReport)}
             job.trial.cancel()  # also after Ctrl-C, because the service may not be the doctor's own
         self._stack.close()
 
@@ -117,14 +127,16 @@ class HcclChecks:
         rules.check_traffic(steps)
         return steps
 
-    def _rescale(self, job: ProbedJob, ranks: int, after: int) -> list[StepReport]:
-        """Train on fewer ranks, and then on all. Return the steps of the latter."""
-        job.trial.client.scale(job.trial.id, ranks)
-        fewer = job.wait_steps(ranks, after=after)
-        if ranks > 1:
-            rules.check_traffic(fewer)
+    def _rescale(self, job: ProbedJob, counts: Sequence[int], after: int) -> list[StepReport]:
+        """Train on each of these rank counts, and then on all ranks. Return the steps of the latter."""
+        for ranks in counts:
+            job.trial.client.scale(job.trial.id, ranks)
+            fewer = job.wait_steps(ranks, after=after)
+            if ranks > 1:
+                rules.check_traffic(fewer)
+            after = fewer[0].generation
         job.trial.client.scale(job.trial.id, self._target.ranks)
-        return self._wait_for_all(job, after=fewer[0].generation)
+        return self._wait_for_all(job, after=after)
 
     def check_start(self, job: ProbedJob) -> str:
         """Open the communicators, and train with them."""
@@ -137,7 +149,10 @@ class HcclChecks:
 
     def check_speed(self, job: ProbedJob) -> str:
         """Send a large model's gradients with both transports."""
-        return rules.compare_speeds(job.wait_reports(SpeedReport, self._target.ranks))
+        reports = job.wait_reports(SpeedReport, self._target.ranks)
+        self._findings.bandwidth = rules.measure_bandwidth(reports)
+        self._findings.is_full_size = reports[0].is_full_size
+        return rules.compare_speeds(reports)
 
     def check_kill(self, job: ProbedJob) -> str:
         """Let a rank die during a transfer, and wait until all devices train with HCCL again."""
@@ -150,22 +165,22 @@ class HcclChecks:
         steps = self._wait_for_all(job, after=generation)
         devices = job.list_devices(before)
         if job.list_devices(steps) != devices:  # a spare device was free sooner
-            steps = self._rescale(job, 1, steps[0].generation)
+            steps = self._rescale(job, [1], steps[0].generation)
         if unused := sorted(devices - job.list_devices(steps)):
             raise CheckFailed(Reason.of("doctor_device_unused", names=", ".join(unused)))
         later = [step for step in job.list_reports(StepReport) if step.generation > generation]
         return rules.check_survivors(survivors, later, seconds)
 
     def check_rescale(self, job: ProbedJob) -> str:
-        """Scale down and up twice."""
-        ranks = self._target.ranks
+        """Scale down and up twice, through every smaller rank count."""
+        series = rules.plan_rescales(self._target.ranks)
         generations = [self._wait_for_all(job)]
-        for fewer in (ranks - 1, ranks // 2):
-            generations.append(self._rescale(job, fewer, generations[-1][0].generation))
+        for counts in series:
+            generations.append(self._rescale(job, counts, generations[-1][0].generation))
         steps = [step for step in job.list_reports(StepReport) if step.generation > generations[0][0].generation]
         seconds = rules.check_pauses(steps)
         rules.check_usage(generations)
-        return Reason.of("doctor_rescale_passed", count=2 * (len(generations) - 1), seconds=f"{seconds:.1f}")
+        return Reason.of("doctor_rescale_passed", count=sum(map(len, series)) + len(series), seconds=f"{seconds:.1f}")
 
     def check_weights(self, job: ProbedJob) -> str:
         """Train in each layout, and then repeat all of the job's steps through the host."""
@@ -178,7 +193,9 @@ class HcclChecks:
         with self._launcher.launch("doctor_host", 2, **self._build_fields("host", [], last)) as trial:
             baseline = ProbedJob(trial)
             baseline.wait_until(lambda: last in _map_weights(baseline), "the result")
-        return rules.compare_weights(steps, _map_weights(baseline))
+        result = rules.compare_weights(steps, _map_weights(baseline))
+        self._findings.covered_ranks = rules.count_covered_ranks(steps)
+        return result
 
 
 CHECKS: Mapping[str, Callable[[HcclChecks, ProbedJob], str]] = {

@@ -1,17 +1,17 @@
 """Grants and revokes a machine's pass of the HCCL checks, which `transport: auto` requires."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from api.doctor.errors import CheckFailed, CheckSkipped
-from api.doctor.hccl import CHECKS
+from api.doctor.hccl import CHECKS, HcclFindings
 from api.doctor.report import Result
 from service.clock import utc_now
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.hccl_records import write_record
-from workers.common.wire.hccl import COMMANDS, CheckedScope, HcclRecord, HcclStatus
+from workers.common.wire.hccl import COMMANDS, CheckedScope, HcclRecord
 
 MAY_BE_INCONCLUSIVE = "hccl_speed"
 """It concerns the benefit of HCCL, not its safety."""
@@ -36,24 +36,26 @@ class Recorder:
     home: Path
     scope: CheckedScope
 
-    def record(self, results: Sequence[Result], statuses: Mapping[str, HcclStatus]) -> Reason:
+    def record(self, results: Sequence[Result], findings: HcclFindings) -> Reason:
         """Record the outcome for each machine, and describe a pass. Raises CheckSkipped or CheckFailed otherwise."""
         command = COMMANDS[self.scope]
         failed = list_failures(results)
         obstacles = list_obstacles(results)
         is_undecided = bool(obstacles) and not failed
-        if is_undecided or not statuses:
+        if is_undecided or not findings.statuses:
             raise CheckSkipped(Reason.of("doctor_record_kept", names=", ".join(obstacles), command=command))
         at = f"{utc_now():%Y-%m-%dT%H:%M:%SZ}"
+        ranks = findings.covered_ranks
+        bandwidth = findings.bandwidth if findings.is_full_size else 0.0
         try:
             paths = [
-                write_record(self.home, machine, self.scope, HcclRecord(at, status.software, failed))
-                for machine, status in statuses.items()
+                write_record(self.home, machine, self.scope, HcclRecord(at, status.software, failed, ranks, bandwidth))
+                for machine, status in findings.statuses.items()
             ]
         except (StorageError, OSError) as error:
             raise CheckFailed(Reason.of("doctor_record_failed", home=self.home, why=error)) from error
         if failed:
             raise CheckSkipped(Reason.of("doctor_record_revoked", paths=paths))
         if self.scope == "cluster":
-            return Reason.of("doctor_record_cluster", paths=paths, command=COMMANDS["node"])
-        return Reason.of("doctor_record_node", paths=paths, home=self.home, command=COMMANDS["cluster"])
+            return Reason.of("doctor_record_cluster", paths=paths, ranks=ranks, command=COMMANDS["node"])
+        return Reason.of("doctor_record_node", paths=paths, ranks=ranks, home=self.home, command=COMMANDS["cluster"])

@@ -35,6 +35,11 @@ def check_ordering(reports: Sequence[OrderingReport]) -> Reason:
     return Reason.of("doctor_ordering_passed", count=count)
 
 
+def measure_bandwidth(reports: Sequence[SpeedReport]) -> float:
+    """Return the bytes per second that the slowest rank sent in the all-to-all."""
+    return min(report.layer_bytes / report.hccl_seconds for report in reports)
+
+
 def compare_speeds(reports: Sequence[SpeedReport]) -> Reason:
     """Require that HCCL is faster for a large model. It may be slower for small tensors, where latency dominates."""
     first = reports[0]
@@ -42,7 +47,7 @@ def compare_speeds(reports: Sequence[SpeedReport]) -> Reason:
     hccl_seconds = max(report.hccl_seconds for report in reports)
     result = Reason.of(
         "doctor_speeds",
-        hccl=f"{first.layer_bytes / hccl_seconds / 1e9:.2f}",
+        hccl=f"{measure_bandwidth(reports) / 1e9:.2f}",
         host=f"{first.layer_bytes / host_seconds / 1e9:.2f}",
         parameters=f"{first.layers * first.layer_bytes // 4:,}",
     )
@@ -61,6 +66,18 @@ def check_survivors(survivors: set[int], later: Sequence[StepReport], waited_sec
         raise CheckFailed(Reason.of("doctor_survivor_blocked", seconds=STEP_TIMEOUT_SECONDS))
     kept = len(first_pauses)
     return Reason.of("doctor_kill_passed", kept=kept, exited=len(survivors) - kept, seconds=math.ceil(seconds))
+
+
+def plan_rescales(ranks: int) -> list[list[int]]:
+    """Return two series of smaller rank counts, which together have each one. A protocol may fail on a single count."""
+    half = ranks // 2
+    return [[*range(ranks - 1, half, -1)] or [1], [*range(half, 1, -1)] or [1]]
+
+
+def count_covered_ranks(steps: Sequence[StepReport]) -> int:
+    """Return the rank count up to which each one has trained with HCCL."""
+    counts = {step.ranks for step in steps if step.sent_bytes}
+    return min(ranks for ranks in {1, *counts} if ranks + 1 not in counts)
 
 
 def check_pauses(steps: Sequence[StepReport]) -> float:

@@ -78,31 +78,31 @@ def run_across_nodes(
     runner = CheckRunner(report, notify)
     _collect_private_values(report, request.home)
     report.facts |= {"Started": _describe_machine()["Started"], "Service": describe_version()}
-    report.limits.append("Only HCCL was tested, between two nodes.")
+    report.limits.append("Only HCCL was tested, between the named nodes.")
     report.planned = [name for name in hccl.CHECKS if name in request.checks]
-    statuses: dict[str, HcclStatus] = {}
+    findings = hccl.HcclFindings()
     with tempfile.TemporaryDirectory(prefix="muster-doctor-") as scratch, Client.of_home(request.home) as client:
         report.names += [node["name"] for node in client.nodes()]
         try:
             launcher = Launcher(client, "npu", target.ranks, request.python, Path(scratch))
-            _run_hccl_checks(runner, launcher, target, report.planned, statuses)
+            _run_hccl_checks(runner, launcher, target, report.planned, findings)
         finally:
-            runner.run("hccl_record", partial(Recorder(request.home, "cluster").record, report.results, statuses))
+            runner.run("hccl_record", partial(Recorder(request.home, "cluster").record, report.results, findings))
     report.is_complete = True
 
 
 def _run_hccl_checks(
-    runner: CheckRunner, launcher: Launcher, target: hccl.Target, names: Sequence[str], statuses: dict[str, HcclStatus]
+    runner: CheckRunner, launcher: Launcher, target: hccl.Target, names: Sequence[str], findings: hccl.HcclFindings
 ) -> None:
-    """Run HCCL checks, and add the machines that took part to `statuses`, also if the run is interrupted."""
-    checks = hccl.HcclChecks(launcher, target, names, statuses)
+    """Run HCCL checks, and add the machines that took part to `findings`, also if the run is interrupted."""
+    checks = hccl.HcclChecks(launcher, target, names, findings)
     try:
         with closing(checks):
             for name in names:
                 runner.run(name, partial(checks.run, name))
     finally:
-        runner.report.names.extend(statuses)
-    for machine, status in statuses.items():
+        runner.report.names.extend(findings.statuses)
+    for machine, status in findings.statuses.items():
         runner.report.facts[f"HCCL on {machine}"] = ", ".join(" ".join(item) for item in status.software.items())
         _note_emulator(runner.report, status.software.get("driver", ""))
 
@@ -145,8 +145,8 @@ class AcceptanceRun:
         self._free: list[str] = []
         self._service: PrivateService | None = None
         self._speed: speed.SpeedChecks | None = None
-        self._statuses: dict[str, HcclStatus] = {}
-        """This machine's, once the HCCL checks have begun."""
+        self._findings = hccl.HcclFindings()
+        """It has this machine's status once the HCCL checks have begun."""
 
     def run(self) -> None:
         """Run the requested checks in their fixed order."""
@@ -168,9 +168,9 @@ class AcceptanceRun:
         finally:
             if self._service is not None:
                 self._runner.run("shutdown", partial(_stop_service, self._service))
-            if self._statuses:
+            if self._findings.statuses:
                 recorder = Recorder(self._request.home, "node")
-                self._runner.run("hccl_record", partial(recorder.record, self._report.results, self._statuses))
+                self._runner.run("hccl_record", partial(recorder.record, self._report.results, self._findings))
 
     def _check_kernels(self) -> None:
         """Begin the measurements if the devices are NPUs with bf16, which the estimates describe."""
@@ -203,11 +203,11 @@ class AcceptanceRun:
             self._check_hccl(launcher, hccl_names)
 
     def _check_hccl(self, launcher: Launcher, names: Sequence[str]) -> None:
-        ranks = min(hccl.MAX_RANKS, len(self._free)) // 2 * 2
+        ranks = len(self._free) // 2 * 2
         if ranks and not self._is_simulated and not self._inventory["no_collectives"]:
             # A failure revokes the pass even if no rank starts.
-            self._statuses = {self._inventory["machine"]: HcclStatus()}
-            _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._statuses)
+            self._findings.statuses = {self._inventory["machine"]: HcclStatus()}
+            _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._findings)
             self._report.measurements += speed.list_all_to_all(self._report.results, ranks)
             return
         for name in names:
@@ -288,7 +288,8 @@ class AcceptanceRun:
     def _start_service(self) -> str:
         kind = self._request.device.upper()
         resources = {kind: float(len(self._free))} if self._is_simulated else {}
-        settings = Settings(home=self._scratch / "home", cpus=SERVICE_CPUS, hub="off", resources=resources)
+        cpus = max(SERVICE_CPUS, len(self._free))
+        settings = Settings(home=self._scratch / "home", cpus=cpus, hub="off", resources=resources)
         self._service = PrivateService(settings, self._env)
         self._runner.read_logs = self._service.read_logs
         self._report.secrets += self._service.tokens

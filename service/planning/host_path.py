@@ -93,6 +93,11 @@ class HcclPath(HostPath):
         """See HostPath.get_bandwidth."""
         return self.reduce * min(max(1, peers), MESH_LINKS)
 
+    def exchange_seconds(self, received: float, from_other_nodes: float, peers: int = 1) -> float:
+        """See HostPath.exchange_seconds. Across nodes, a rank serves its peers in turn, at its interface's pace."""
+        bandwidth = self.network / (MESH_LINKS + 1) if from_other_nodes else self.get_bandwidth(peers)
+        return LATENCY + received / bandwidth
+
     def partial_sum_seconds(self, size: float, group: int, node: int) -> float:
         """Return the time of a tensor-parallel sum, as a reduce-scatter and an all-gather."""
         return self.all_reduce_seconds(size, group, 1, node)

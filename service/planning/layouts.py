@@ -162,7 +162,8 @@ def _cut_blocks(survey: Survey, slow: Sequence[float], nodes: int, limit: int) -
     profile = BlockProfile.from_json(survey.blocks)
     ranks = len(slow)
     profile = replace(profile, limit=limit or profile.limit)
-    topology = build_topology(survey, ranks, nodes, is_direct=profile.uses_hccl(nodes == 1))
+    hccl_speeds = profile.hccl_speeds if profile.uses_hccl(ranks, nodes == 1) else None
+    topology = build_topology(survey, ranks, nodes, hccl_speeds)
     can_shard_weights = not profile.trace.weights_obstacle and len(set(slow)) == 1
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = tabulate_costs(profile, tensor, survey.whole.update, survey.whole.crowd)

@@ -19,9 +19,9 @@ from workers.common.errors import DeviceUnusable, PeerLost
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.protocol import Member, Plan
+from workers.compute.checks import exchanges
 from workers.compute.device.arrays import DeviceArray, borrow, make_empty, make_zeros, to_host, upload
 from workers.compute.device.transfer import configure_transfer
-from workers.compute.internals.runtime import read_chip_family
 from workers.compute.transport import hccl_group
 from workers.compute.transport.hccl import TRAFFIC, addresses_views
 from workers.compute.transport.host import HostCommunicator
@@ -47,16 +47,15 @@ def open_listeners():
     return [listener.address for listener in RANK.listeners]
 
 
-def connect(rank, addresses, step_timeout, chip_family, closes=False):
-    """Form a group with both communicators. A 910A has no group calls."""
+def connect(rank, addresses, step_timeout, mesh, closes=False):
+    """Form a group with both communicators."""
     main, side = zip(*addresses, strict=True)
     members = tuple(Member(index, index, address, 0, 0) for index, address in enumerate(main))
     plan = Plan("job", 1, 1, members, "00", None)
     ranks = tuple(range(len(members)))
     with RANK.listeners[0].socket:
         RANK.group = form_group(plan, rank, RANK.listeners[0], timedelta(seconds=60))
-    with patch.object(hccl_group, "read_chip_family", (lambda: chip_family) if chip_family else read_chip_family):
-        RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout)
+    RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout, mesh)
     if closes:
         return close_during_set_up(plan, side)
     RANK.hccl.start(plan, side, RANK.listeners[1])
@@ -122,7 +121,7 @@ def exchange_arrays(transport, source, destination):
     place = {"host": np.copy, "device": upload, "borrowed": borrow}
     sends = {peer: [place[source](draw(rank, peer, *case)) for case in cases] for peer in RANK.peers}
     receives = {peer: [place[destination](np.zeros(*case)) for case in cases] for peer in RANK.peers}
-    RANK.communicators[transport].start(sends, receives).wait()
+    RANK.communicators[transport].start(sends, receives, len(cases) if source == "device" else 0).wait()
     found = {peer: [to_host(item).tobytes() for item in items] for peer, items in receives.items()}
     return sum(
         data == draw(peer, rank, *case).tobytes()
@@ -140,7 +139,7 @@ def exchange_views(transport):
         peer: [view_range(into, 4 * peer + 1, 4 * peer + 2), view_range(into, 4 * peer + 2, 4 * peer + 4)]
         for peer in RANK.peers
     }
-    RANK.communicators[transport].start(sends, receives).wait()
+    RANK.communicators[transport].start(sends, receives, 3).wait()
     return to_host(into).tolist()
 
 
@@ -151,12 +150,12 @@ def pass_around(transport, turns):
     value = upload(np.full(1000, 1000 * group.rank, np.float32))
     into = make_zeros((1000,), np.float32)
     total = make_zeros((1000,), np.float32)
-    for _ in range(turns):
+    for turn in range(turns):
         total = total + into
         for _ in range(20):
             value = value + one
         sends = {(group.rank + 1) % group.size: [value]}
-        RANK.communicators[transport].start(sends, {(group.rank - 1) % group.size: [into]}).wait()
+        RANK.communicators[transport].start(sends, {(group.rank - 1) % group.size: [into]}, turn % 2).wait()
         value = into + one
     return set(to_host(value).tolist()), set(to_host(total).tolist())
 
@@ -175,6 +174,17 @@ def overlap_exchanges(transport):
     ], TRAFFIC.sent - before
 
 
+def exchange_layer():
+    """Run the doctor's all-to-all. Return the senders of each tensor's ends, and whether all bytes were sent."""
+    ring = exchanges.Ring(RANK.group.rank, RANK.group.size, 1 << 26)
+    received = ring.create_layer()
+    sent = [upload(np.full(each.shape, ring.rank, np.float32)) for each in received]
+    before = TRAFFIC.sent
+    exchanges.time_exchange(lambda: ring.start_all_to_all(RANK.communicators["hccl"], sent, received), received)
+    ends = {(*to_host(each).flat[[0, -1]].tolist(),) for each in received}
+    return ends, TRAFFIC.sent - before == sum(each.nbytes for each in sent), was_concurrent()
+
+
 def transfer_large(transport, size):
     """Rank 0 sends one array to rank 1, which returns its ends."""
     if RANK.group.rank > 1:
@@ -188,7 +198,7 @@ def transfer_large(transport, size):
     return [to_host(end).tolist() for end in ends]
 
 
-def receive_from(transport, peer):
+def receive_from(transport, peer, max_arrays=0):
     """Return the value, or else the lost rank and the codes of the reason. Also the activities and the CPU share."""
     into = make_zeros((3,), np.float32)
     activities = []
@@ -196,7 +206,7 @@ def receive_from(transport, peer):
     RANK.page.on_change = activities.append
     began = time.monotonic(), time.thread_time()
     try:
-        RANK.communicators[transport].start({}, {peer: [into]}).wait()
+        RANK.communicators[transport].start({}, {peer: [into]}, max_arrays).wait()
         outcome = to_host(into).tolist()
     except PeerLost as error:
         outcome = error.rank, kinds_in(Reason.from_error(error))

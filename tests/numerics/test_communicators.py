@@ -30,11 +30,9 @@ class Members:
     def call_all(self, *call):
         return self.call_each(*[call] * len(self.workers))
 
-    def connect(self, step_timeout=60.0, chip_families=("",) * SIZE):
+    def connect(self, step_timeout=60.0, meshes=("a",) * SIZE):
         addresses = self.call_all(ranks.open_listeners)
-        self.call_each(
-            *((ranks.connect, rank, addresses, step_timeout, chip) for rank, chip in enumerate(chip_families))
-        )
+        self.call_each(*((ranks.connect, rank, addresses, step_timeout, mesh) for rank, mesh in enumerate(meshes)))
 
 
 @pytest.fixture(scope="module")
@@ -65,11 +63,12 @@ def test_views_are_read_and_written_at_their_offsets(group, transport):
     assert group.call_all(ranks.exchange_views, transport)[1] == [0, 1, 5, 6, 0, 0, 0, 0, 0, 201, 205, 206, 0]
 
 
-@pytest.mark.parametrize(("last_chip", "is_concurrent"), [("", True), ("ascend910", False)])
-def test_peers_are_served_concurrently_if_all_members_support_it(members, last_chip, is_concurrent):
-    members.connect(chip_families=("", "", last_chip))
+@pytest.mark.parametrize(("last_mesh", "is_concurrent"), [("a", True), ("b", False)])
+def test_peers_are_served_concurrently_within_a_mesh(members, last_mesh, is_concurrent):
+    members.connect(meshes=("a", "a", last_mesh))
     assert members.call_all(ranks.was_concurrent) == [is_concurrent] * SIZE  # the self-test
     assert members.call_all(ranks.exchange_views, "hccl")[0] == [0, 0, 0, 0, 0, 101, 105, 106, 0, 201, 205, 206, 0]
+    assert members.call_all(ranks.was_concurrent) == [is_concurrent] * SIZE
     assert members.call_all(ranks.disconnect) == [None] * SIZE
 
 
@@ -86,16 +85,22 @@ def test_a_wait_completes_earlier_exchanges_whose_arrays_the_caller_has_dropped(
     assert group.call_all(ranks.overlap_exchanges, transport) == [([{1}, {2}, {3}, {4}], sent)] * SIZE
 
 
+def test_the_doctor_times_an_all_to_all(group):
+    assert group.call_all(ranks.exchange_layer)[0] == ({(2, 1)}, True, True)
+
+
 @pytest.mark.endurance
 @BOTH
 def test_an_array_above_two_gibibytes_arrives(group, transport):
     assert group.call_all(ranks.transfer_large, transport, 2**31 + 5)[1] == [[1, 1, 1], [2, 2, 2]]
 
 
-@BOTH
-def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport):
+@pytest.mark.parametrize(
+    ("transport", "max_arrays"), [("host", 0), ("hccl", 0), ("hccl", 2)], ids=["host", "hccl", "all-to-all"]
+)
+def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport, max_arrays):
     members.connect()
-    first, second, _ = members.call_each(*[(ranks.receive_from, transport, 2)] * 2, (ranks.disconnect,))
+    first, second, _ = members.call_each(*[(ranks.receive_from, transport, 2, max_arrays)] * 2, (ranks.disconnect,))
     assert first[0][0] == second[0][0] == 2
     assert members.call_each(*[(ranks.disconnect,)] * 2) == [None, None]
     assert members.call_all(ranks.add_on_device) == [[2, 2]] * SIZE
@@ -104,7 +109,7 @@ def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport
 
 def test_a_rank_that_closes_during_the_set_up_leaves_no_peer_blocked_in_it(members):
     addresses = members.call_all(ranks.open_listeners)
-    calls = [(ranks.connect, rank, addresses, 60.0, "ascend910", True) for rank in range(SIZE)]
+    calls = [(ranks.connect, rank, addresses, 60.0, "a", True) for rank in range(SIZE)]
     assert members.call_each(*calls) == [None] * SIZE
     assert members.call_all(ranks.count_communicators) == [0] * SIZE
 

@@ -1,7 +1,7 @@
 """The all-reduce of device memory, on the emulator. One process runs all ranks in lockstep."""
 
 from collections import defaultdict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from types import SimpleNamespace
 
@@ -24,9 +24,12 @@ class Mailbox:
     queues: dict
     sent: int = 0
     exchanges: int = 0
+    bounds: list = field(default_factory=list)
 
-    def start(self, sends, receives):
+    def start(self, sends, receives, max_arrays):
         self.exchanges += 1
+        self.bounds.append(max_arrays)
+        assert max(map(len, sends.values())) <= max_arrays
         for peer, items in sends.items():
             self.queues[self.rank, peer].append(items)
             self.sent += sum(item.nbytes for item in items)
@@ -58,6 +61,7 @@ def all_reduce(bounds, *tensors):
     expected = [combine(count, each, np.add).tobytes() for each in leaves]
     assert all([to_host(total).tobytes() for total in found] == expected for found in totals)
     assert not any(queues.values())
+    assert all(tree.communicator.bounds == trees[0].communicator.bounds for tree in trees)
     assert trace.uploaded_bytes == trace.downloaded_bytes == 0
     ring = 2 * (len(trees) - 1) * sum(each[0].nbytes for each in values)
     traffic = sum(tree.communicator.sent for tree in trees) / ring

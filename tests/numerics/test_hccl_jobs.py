@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks.emulated.elasticity import LAYOUTS, open_job, run_kills, run_rescales
+from tests.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
 
 pytestmark = pytest.mark.mindspore
@@ -20,9 +21,9 @@ def read_event(job):
     return kinds_in(Reason(record.name, record.name_parts))
 
 
-def start_generation(job, work, *, forgets=False, **changes):
+def start_generation(job, work, **changes):
     """Return whether the members use HCCL in their first step, with these changes to their configuration."""
-    [is_direct] = {entry["is_direct"] for entry in job.hold(order={"work": work, "forgets_stall": forgets}, **changes)}
+    [is_direct] = {entry["is_direct"] for entry in job.hold(order={"work": work}, **changes)}
     return is_direct
 
 
@@ -44,17 +45,27 @@ def test_a_job_trains_until_hccl_is_ready_and_falls_back_to_the_host():
         assert not start_generation(job, ASKED)
         assert {"transport_host", "hccl_broken", "hccl_stalled"} <= read_event(job)
 
-        for fault, work, code in [
-            ("hccl_setup_fails", ASKED, "hccl_call_failed"),
-            ("hccl_flip", ASKED, "hccl_wrong_bytes"),
-            ("hccl_setup_hangs", ASKED | {"patience": 0.2}, "hccl_setup_timeout"),
-        ]:
+        job.node.inject("hccl_setup_fails", 0)
+        job.node.inject("hccl_setup_fails", 1)
+        job.plan({"work": ASKED | {"patience": 20.0}, "forgets_stall": True, "retry_seconds": 0})
+        job.wait(lambda: len(list_records(job, "transport")) > 1)
+        job.node.repair()
+        job.wait(lambda: any(each.name == "hccl_bytes" for each in list_records(job, "reading")))
+        *failures, success = (Reason(each.name, each.name_parts) for each in list_records(job, "transport"))
+        assert {"transport_host", "hccl_setup_retry", "hccl_call_failed"} <= kinds_in(failures[0])
+        assert has_code(failures[1], "hccl_setup_failed", count="2")
+        assert "transport_hccl" in kinds_in(success), "the same generation has repeated the set-up"
+
+        assert not start_generation(job, {"transport": "host"})  # a flip would corrupt the running transfers
+        faults = ("hccl_flip", 20.0, "hccl_wrong_bytes"), ("hccl_setup_hangs", 0.2, "hccl_setup_timeout")
+        for count, (fault, patience, code) in enumerate(faults, 1):
             for device in job.hosts:
                 job.node.inject(fault, device)
-            assert not start_generation(job, work, forgets=True)
-            assert {"transport_host", "hccl_setup_failed", code} <= read_event(job)
+            assert not start_generation(job, ASKED | {"patience": patience})
+            assert {"transport_host", code} <= read_event(job)
+            [record] = list_records(job, "transport")
+            assert has_code(Reason(record.name, record.name_parts), "hccl_setup_failed", count=str(count))
             job.node.repair()
-        assert not start_generation(job, {"patience": 20.0}), "three failures are final"
 
 
 def test_kills_during_transfers_and_the_set_up_keep_the_hash():

@@ -21,13 +21,16 @@ class Exchange(Protocol):
 
 
 class Communicator(Protocol):
-    """Point-to-point transfers among a fixed set of ranks."""
+    """Transfers among a fixed set of ranks."""
 
-    def start(self, sends: Parts, receives: Parts) -> Exchange:
+    def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> Exchange:
         """Begin to send and receive, after the device's work so far. Until `wait`, leave all these arrays alone.
 
         Two ranks' exchanges match in order, and their arrays in number and size. A send may complete only with its
         receive, and an exchange only after the earlier ones. Through the host, this call itself may block.
+
+        With `max_arrays`, the exchange is an all-to-all, which can use all links at once. Every member must then start
+        it, also one without arrays, and give the same number: no member sends more arrays to one peer.
         """
 
 
@@ -40,7 +43,7 @@ class Transport:
         self.direct: Mapping[tuple[int, ...], Communicator] | None = None
         """HCCL's communicators by their ranks, once all members use them. A degraded replica's rank may have none."""
         self.refusal: Reason | None = None
-        """Why the generation stays with the host, once that is certain and HCCL was an option."""
+        """Why the generation uses the host although HCCL was an option. It is None while the first set-up runs."""
         self.wait_for_direct: Callable[[int], None] = lambda size: None
         """Waits for HCCL, at most as long as `size` bytes would take through the host, and switches if it is ready.
 

@@ -5,7 +5,7 @@ See docs/decisions/planner.md for the components of the estimate.
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache
 
 import msgspec
@@ -16,7 +16,7 @@ from workers.common.storage.checkpoint import assign
 from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.storage.on_demand import MAX_FETCHED_BYTES
 from workers.common.storage.staging import STAGING_BYTES
-from workers.common.wire.hccl import HcclScope, choose_buffer_mib
+from workers.common.wire.hccl import CheckedScope, HcclScope, choose_buffer_mib, list_passes
 from workers.common.wire.protocol import Layout, Work
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import BlockCall, Partition, Trace
@@ -78,10 +78,15 @@ class BlockProfile:
     """Whether gradients stay on the device if they need not pass through the host."""
     has_half_sums: bool = False
     """Whether the device keeps their sums in bfloat16."""
+    hccl_ranks: Mapping[CheckedScope, int] = field(default_factory=dict)
+    """The most ranks that use HCCL, in the scopes that have a limit."""
+    hccl_speeds: Mapping[CheckedScope, float] = field(default_factory=dict)
+    """The bytes per second to one peer, in the scopes in which `muster doctor` has measured them."""
 
-    def uses_hccl(self, is_one_node: bool) -> bool:
+    def uses_hccl(self, ranks: int, is_one_node: bool) -> bool:
         """Return whether the job's transport is direct."""
-        return self.hccl_scope == "cluster" or (self.hccl_scope == "node" and is_one_node)
+        is_in_scope = self.hccl_scope == "cluster" or (self.hccl_scope == "node" and is_one_node)
+        return is_in_scope and ranks <= self.hccl_ranks.get("node" if is_one_node else "cluster", ranks)
 
     def get_weight_shards(self, mesh: Mesh, stages: StageRanges) -> WeightShards:
         """Return the weight shards of a rank's group, which the planner needs for each of its ranks."""
@@ -139,6 +144,11 @@ def choose_hccl_scope(work: Work) -> HcclScope:
     return "cluster" if work.transport == "hccl" else work.hccl_scope
 
 
+def list_hccl_ranks(work: Work) -> dict[CheckedScope, int]:
+    """Return the value of `BlockProfile.hccl_ranks`."""
+    return {} if work.transport == "hccl" else {scope: each.ranks for scope, each in list_passes(work.hccl).items()}
+
+
 def estimate_ranks(
     profile: BlockProfile, layout: Layout, stages: StageRanges, ranks: int = 0, *, is_one_node: bool = True
 ) -> list[RankMemory]:
@@ -183,7 +193,7 @@ def estimate_rank(
     exchange = _estimate_exchange(profile, mesh, stages)
     writers = max(1, len(shares) // mesh.layout.optimizer)
     if profile.is_on_device:
-        is_direct = profile.uses_hccl(is_one_node)
+        is_direct = profile.uses_hccl(len(shares) * mesh.layout.network, is_one_node)
         is_resident = profile.has_resident_gradients and not profile.is_one_bit and (is_direct or len(shares) == 1)
         uploaded = sum(trained.values()) // mesh.layout.optimizer
         earlier, last = _estimate_device_sums(profile, trained, flat, shares[index], mesh.layout.weights, is_resident)

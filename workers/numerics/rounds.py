@@ -6,7 +6,7 @@ each round, a rank reduces at most one span, so all links are busy also if each 
 """
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -30,6 +30,16 @@ class Piece:
 Round = list[Piece]
 
 
+@dataclass(frozen=True, slots=True)
+class RoundTransfers(Transfers[Piece]):
+    """One rank's side of a round, and the counts that all ranks need for its two all-to-alls."""
+
+    max_reduced: int
+    """The most pieces that any rank reduces."""
+    max_shared: int
+    """The most totals that any rank sends to other holders."""
+
+
 def plan_rounds(
     sizes: Sequence[int], holders: Sequence[tuple[int, ...]], order: Sequence[int], max_span: int
 ) -> list[Round]:
@@ -48,9 +58,12 @@ def plan_rounds(
     return [rounds[number] for number in sorted(rounds)]
 
 
-def route_round(rank: int, ranks: tuple[int, ...], pieces: Round) -> Transfers[Piece]:
+def route_round(rank: int, ranks: tuple[int, ...], pieces: Round) -> RoundTransfers:
     """Return a rank's side of a round, in which all `ranks` send their partial sums."""
-    return list_transfers(rank, ((piece, Route(piece.reducer, ranks, piece.holders)) for piece in pieces))
+    own = list_transfers(rank, ((piece, Route(piece.reducer, ranks, piece.holders)) for piece in pieces))
+    reduced = Counter(piece.reducer for piece in pieces)
+    shared = Counter(piece.reducer for piece in pieces if len(piece.holders) > 1)
+    return RoundTransfers(own.reduced, own.sent, own.fetched, max(reduced.values()), max(shared.values(), default=0))
 
 
 def _split_turns(

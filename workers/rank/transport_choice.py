@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import msgspec
 
 from workers.common.messages.reason import Json, Reason
+from workers.common.wire.hccl import CheckedScope
 from workers.common.wire.protocol import TransportChoice
 
 MIN_AWAITED_BYTES = 1 << 30
@@ -16,7 +17,10 @@ SETUP_SHARE = 5
 """The set-up timeout as a multiple of `limits.step`. By default it exceeds twice HCCL's connection timeout of 140 s."""
 COPY_WAIT_SHARE = 1 / 4
 """The wait of `transport: hccl` before a state copy, as a multiple of `limits.step`, which limits a whole handover."""
-MAX_FAILED_SETUPS = 3
+MAX_AWAITED_FAILURES = 3
+"""After this many failed set-ups in a row, members no longer wait for the next one."""
+FIRST_RETRY_SECONDS = 60
+MAX_RETRY_SECONDS = 3600
 
 
 class Why(msgspec.Struct, frozen=True, array_like=True):
@@ -50,6 +54,7 @@ class Offer(msgspec.Struct, frozen=True):
     obstacle: Why = Why()
     """Why the member cannot use HCCL at all."""
     failed_setups: int = 0
+    """Since the last one that succeeded."""
     failure: Why = Why()
     """Why the job does not try HCCL again."""
     is_blocked: bool = False
@@ -58,6 +63,8 @@ class Offer(msgspec.Struct, frozen=True):
     """Its listener for the side channel."""
     size: int = 0
     """The bytes that it is about to move."""
+    uncovered: dict[CheckedScope, Why] = {}
+    """The scopes in which the node has passed only with fewer ranks than the group has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +92,8 @@ def choose_transport(offers: Sequence[Offer]) -> Decision:
     for offer in offers:
         if offer.scope != "cluster" and (spans_nodes or offer.scope != "node"):
             return Decision(False, offer.unchecked.reason)
+        if why := offer.uncovered.get("cluster" if spans_nodes else "node"):
+            return Decision(False, why.reason)
     return Decision(True, Reason.of("transport_checked"))
 
 
@@ -93,9 +102,16 @@ def choose_wait_seconds(offers: Sequence[Offer], size: int, asked_seconds: float
 
     A job that asks for HCCL waits at least `asked_seconds`, unless a blocked earlier set-up may take minutes.
     """
+    if any(offer.failed_setups >= MAX_AWAITED_FAILURES for offer in offers):
+        return 0.0
     seconds = size / HOST_BYTES_PER_SECOND if size >= MIN_AWAITED_BYTES else 0.0
     is_asked = all(offer.choice == "hccl" and not offer.is_blocked for offer in offers)
     return max(seconds, asked_seconds) if is_asked else seconds
+
+
+def choose_retry_seconds(failed_setups: int) -> int:
+    """Return the time after which a generation repeats a failed set-up. It doubles with each failure."""
+    return min(FIRST_RETRY_SECONDS << (failed_setups - 1), MAX_RETRY_SECONDS)
 
 
 def is_worth_waiting(offers: Sequence[Offer]) -> bool:

@@ -1,6 +1,7 @@
 """The switch of a process group from the host to HCCL, which all members make at the same point.
 
-Members exchange offers, open their communicators in the background, and compare their progress before each step.
+Members exchange offers, open their communicators in the background, and compare their progress before each step. They
+repeat a failed set-up with a backoff.
 """
 
 import logging
@@ -20,12 +21,12 @@ from workers.collectives.transport import Communicator
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, is_simulated
-from workers.common.wire.hccl import decide_hccl
+from workers.common.wire.hccl import check_rank_count, decide_hccl, name_mesh
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.device.arithmetic import adds_like_host
 from workers.compute.device.faults import is_hardware_fault
-from workers.compute.internals.runtime import synchronize_streams_only
+from workers.compute.internals.runtime import read_chip_family, synchronize_streams_only
 from workers.compute.transport.hccl import TRAFFIC, addresses_views
 from workers.compute.transport.hccl_group import HcclGroup, is_setup_blocked
 from workers.compute.transport.hccl_library import get_context
@@ -34,10 +35,10 @@ from workers.rank.generation import Generation
 from workers.rank.hooks import Hook
 from workers.rank.transport_choice import (
     COPY_WAIT_SHARE,
-    MAX_FAILED_SETUPS,
     SETUP_SHARE,
     Offer,
     Why,
+    choose_retry_seconds,
     choose_transport,
     choose_wait_seconds,
     is_worth_waiting,
@@ -47,6 +48,8 @@ log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
 """The interval at which waiting members compare their progress."""
+RETRY_CHECK_STEPS = 8
+"""The interval at which members compare their clocks after a failed set-up, which takes an exchange."""
 
 
 @dataclass(slots=True)
@@ -82,6 +85,8 @@ class TransportSwitch(Hook):
         self._is_opening = False
         self._setup_seconds = 0.0
         self._compared_at = 0.0
+        self._retry_at: float | None = None
+        self._steps_since_failure = 0
         self._sent = TRAFFIC.sent
 
     def wait_for_direct(self, size: int) -> None:
@@ -102,9 +107,20 @@ class TransportSwitch(Hook):
             self._hccl.is_settled.wait(POLL_SECONDS)
 
     def before_step(self) -> None:
-        """Switch if all members are ready."""
+        """Repeat a failed set-up if that is due, and switch if all members are ready."""
+        if self._retry_at is not None:
+            self._retry_if_due(self._retry_at)
         self._compare_progress(waits=False)
         self._sent = TRAFFIC.sent
+
+    def _retry_if_due(self, retry_at: float) -> None:
+        self._steps_since_failure += 1
+        if self._steps_since_failure % RETRY_CHECK_STEPS:
+            return
+        is_due = time.monotonic() >= retry_at and not is_setup_blocked()
+        if all(self._generation.all_gather(is_due, bool)):
+            self._retry_at = None
+            self._negotiate(0)
 
     def after_update(self) -> None:
         """Record the bytes that this rank has sent in the step."""
@@ -161,13 +177,16 @@ class TransportSwitch(Hook):
                 return
             synchronize_streams_only()  # two stages that wait for their devices would wait for each other
             communicators = self._communicators or list_communicators(generation.plan, generation.group.rank)
+            own = self._offers[generation.group.rank]
+            mesh = name_mesh(read_chip_family(), own.node, own.device)
             self._hccl = HcclGroup(
-                generation.group, communicators, self._rank_state.page, self._rank_state.work.patience
+                generation.group, communicators, self._rank_state.page, self._rank_state.work.patience, mesh
             )
             self._hccl.start(generation.plan, [offer.address for offer in self._offers], listener)
             cleanup.pop_all()
         self._why = decision.why
         self._is_opening = True
+        self._setup_seconds = 0.0
         self._compared_at = time.monotonic()
 
     def _compare_progress(self, *, waits: bool) -> bool:
@@ -187,6 +206,8 @@ class TransportSwitch(Hook):
         if failed is not None:
             self._give_up(hccl, Reason.of("of_rank", rank=failed, why=members[failed].error.reason))
         elif not self._is_opening:
+            HISTORY.failed_setups = 0
+            self._generation.transport.refusal = None
             self._generation.transport.direct = hccl.create_communicators()
             self._announce(Reason.of("transport_hccl", why=self._why))
         return self._is_opening and any(member.waits for member in members)
@@ -202,10 +223,11 @@ class TransportSwitch(Hook):
 
     def _give_up(self, hccl: HcclGroup, why: Reason) -> None:
         HISTORY.failed_setups += 1
-        failure = Reason.of("hccl_setup_failed", why=why, count=HISTORY.failed_setups, most=MAX_FAILED_SETUPS)
-        if HISTORY.failed_setups >= MAX_FAILED_SETUPS:
-            HISTORY.failure = failure
-        self._refuse(failure)
+        seconds = choose_retry_seconds(HISTORY.failed_setups)
+        self._retry_at = time.monotonic() + seconds
+        self._steps_since_failure = 0
+        failure = Reason.of("hccl_setup_failed", why=why, count=HISTORY.failed_setups)
+        self._refuse(Reason.all([failure, Reason.of("hccl_setup_retry", seconds=seconds)]))
         hccl.close()
         try:
             hccl.confirm_device()
@@ -244,6 +266,7 @@ def _make_offer(generation: Generation, address: str, size: int) -> Offer:
         is_setup_blocked(),
         address,
         size,
+        {scope: Why.of(why) for scope, why in check_rank_count(work.hccl, generation.group.size).items()},
     )
 
 

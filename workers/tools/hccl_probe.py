@@ -8,14 +8,14 @@ import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import median
 
 from msgspec.structs import replace
 
-from workers.collectives.transport import Communicator
+from workers.collectives.transport import Communicator, Exchange
 from workers.common.messages.reason import parts_of
 from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.compute.checks import exchanges
@@ -74,7 +74,8 @@ class HcclProbe(Hook):
         super().__init__(generation)
         self._state = state
         # The job then behaves as `transport: auto` will after a pass. With `hccl`, rescales would wait for the set-up.
-        self._work = replace(generation.rank_state.work, hccl_scope="cluster")
+        work = generation.rank_state.work
+        self._work = replace(work, hccl_scope="cluster", hccl=replace(work.hccl, records={}))
         generation.rank_state.work = self._work
         self._sent_bytes: int | None = None
         """HCCL's count when the probe last returned to training, if the generation used HCCL then."""
@@ -147,16 +148,19 @@ class HcclProbe(Hook):
         _print_report(report)
 
     def _time_layer(self, ring: exchanges.Ring, direct: Communicator) -> None:
-        """Time one layer per step, because all of them through the host would look like a hang."""
+        """Time one layer per step, because all of them through the host would look like a hang.
+
+        The host sends around the ring, because a large group lacks the connections for an all-to-all.
+        """
         sent = ring.create_layer()
         received = ring.create_layer()
 
-        def measure(communicator: Communicator) -> float:
+        def measure(start: Callable[..., Exchange], communicator: Communicator) -> float:
             self._generation.gather_headers()  # all ranks begin together
-            return exchanges.time_exchange(ring, communicator, sent, received)
+            return exchanges.time_exchange(partial(start, communicator, sent, received), received)
 
         timings = self._state.timings
-        timings.append((measure(self._generation.transport.host), measure(direct)))
+        timings.append((measure(ring.start, self._generation.transport.host), measure(ring.start_all_to_all, direct)))
         if len(timings) >= ring.layers:
             seconds = map(median, zip(*timings, strict=True))
             layer_bytes = sum(array.nbytes for array in sent)
@@ -171,10 +175,10 @@ class HcclProbe(Hook):
         if ring.rank == ring.size - 1:
             time.sleep(KILL_DELAY_SECONDS)
             _print_report(KillReport(self._work.host))
-            ring.start(communicator, sent, received)
+            ring.start_all_to_all(communicator, sent, received)
             os.kill(os.getpid(), signal.SIGKILL)
-        ring.start(communicator, sent, received)
-        ring.start(communicator, sent, received).wait()
+        ring.start_all_to_all(communicator, sent, received)
+        ring.start_all_to_all(communicator, sent, received).wait()
 
     def _pace(self) -> None:
         """Wait before the next step, unless the doctor needs it or a newer plan has arrived."""

@@ -37,7 +37,7 @@ def doctor(  # noqa: PLR0913, PLR0917 - options
         list[str] | None, typer.Option(help="with --device: check to run, such as operators, kill or hccl; repeatable")
     ] = None,
     node: Annotated[
-        list[str] | None, typer.Option(help="with --device npu, twice: test HCCL between these nodes of the service")
+        list[str] | None, typer.Option(help="with --device npu, twice or more: test HCCL between these nodes")
     ] = None,
     report: Annotated[
         Path | None, typer.Option(help="with --device: the report to write (default: muster-DEVICE-DATE-TIME.md)")

@@ -24,7 +24,7 @@ from workers.common.wire.activity import Activity, read_page
 from workers.compute.transport import hccl_library
 from workers.compute.transport.hccl import HcclCommunicator
 from workers.compute.transport.hccl_stream import HcclStream
-from workers.rank import session
+from workers.rank import session, transport_choice
 from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook
 from workers.rank.session import Session
@@ -99,7 +99,7 @@ def die_at(moment: str) -> None:
         die(moment)
 
 
-def before_exchange(_: HcclCommunicator, sends: dict, receives: dict) -> None:
+def before_exchange(_: HcclCommunicator, sends: dict, receives: dict, *__: int) -> None:
     """Die while a given peer waits for this exchange."""
     RANK.exchanges += 1
     if is_due("blocked transfer") and is_chosen() and RANK.order["witness"] in {*sends, *receives}:
@@ -139,6 +139,7 @@ class Steps(Hook):
         self._rank_state.work = replace(self._rank_state.work, **RANK.order.get("work", {}))
         if RANK.order.get("forgets_stall"):
             HISTORY.failure = NOTHING
+        transport_choice.FIRST_RETRY_SECONDS = RANK.order.get("retry_seconds", transport_choice.MAX_RETRY_SECONDS)
 
     def before_step(self) -> None:
         """See Hook.before_step."""

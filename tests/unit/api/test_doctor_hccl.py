@@ -1,11 +1,13 @@
 """The rules of the HCCL checks, their placement across nodes, and what they record."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
 from api.doctor import hccl_rules as rules
 from api.doctor.errors import CheckError, CheckFailed, CheckSkipped
-from api.doctor.hccl import CHECKS
+from api.doctor.hccl import CHECKS, HcclFindings
 from api.doctor.hccl_records import Recorder
 from api.doctor.nodes import choose_target
 from api.doctor.report import Report, Result
@@ -18,6 +20,7 @@ USAGE = {"device_mib": 900, "streams": -1000, "threads": 40, "sockets": 5}
 STEP = StepReport(1, 1, 1, 2, 1, "", "a", 100, 0.1, USAGE)
 FASTER = SpeedReport(1, 36, 10**9, True, 0.5, 0.05)
 STATUS = HcclStatus("a", {"CANN": "9.1.0"})
+FINDINGS = HcclFindings({"a": STATUS}, 8, 70e9, is_full_size=True)
 PASSED = [Result(name, True, "") for name in CHECKS]
 
 
@@ -58,6 +61,14 @@ def test_each_survivor_trains_or_exits_in_time():
         assert find_error(rules.check_survivors, {1}, steps, waited_seconds)[1] == "doctor_survivor_blocked"
 
 
+@pytest.mark.parametrize("ranks", [2, 4, 8, 24])
+def test_the_rescales_visit_every_rank_count_and_a_gap_limits_the_pass(ranks):
+    first, second = rules.plan_rescales(ranks)
+    steps = [replace(STEP, ranks=count) for count in (ranks, *first, *second)]
+    assert rules.count_covered_ranks(steps) == ranks
+    assert rules.count_covered_ranks([replace(step, sent_bytes=int(step.ranks != 3)) for step in steps]) == 2
+
+
 def test_a_long_pause_fails():
     assert rules.check_pauses([STEP]) == 0.1
     assert find_error(rules.check_pauses, [STEP, replace(STEP, pause_seconds=31)])[1] == "doctor_rescale_stalled"
@@ -84,10 +95,10 @@ def test_the_first_differing_step_names_its_layout():
         rules.compare_weights(steps, {1: "a", 2: "b", 3: "b"})
 
 
-def record(home, results):
+def record(home, results, findings=FINDINGS):
     """Return the code of the record's row, and the node's state afterwards."""
     try:
-        text = Recorder(home, "node").record(results, {"a": STATUS})
+        text = Recorder(home, "node").record(results, findings)
     except CheckError as error:
         text = Reason.from_error(error)
     return kind_of(text), decide_hccl(replace(read_records(home, "a"), software=STATUS.software)).state
@@ -110,6 +121,13 @@ def test_any_failure_revokes_even_in_a_partial_run(tmp_path, name):
     assert record(tmp_path, [Result(name, False, "")]) == ("doctor_record_revoked", "failed")
 
 
+@pytest.mark.parametrize("is_full_size", [True, False])
+def test_a_record_has_the_rank_count_and_a_conclusive_bandwidth(tmp_path, is_full_size):
+    record(tmp_path, PASSED, dataclasses.replace(FINDINGS, is_full_size=is_full_size))
+    stored = read_records(tmp_path, "a").records["node"]
+    assert (stored.ranks, stored.bandwidth) == (8, 70e9 * is_full_size)
+
+
 def test_an_unwritable_home_fails_the_run(tmp_path):
     (tmp_path / "hccl").touch()
     assert record(tmp_path, PASSED)[0] == "doctor_record_failed"
@@ -130,14 +148,17 @@ NODES = [*map(make_node, "abc"), make_node("one", 1), make_node("head", 0), make
 
 def test_the_ranks_fill_both_nodes_and_no_other():
     target = choose_target(NODES, ["a", "id-b"])
-    assert (target.ranks, target.nodes, target.fields["resources"]["cpu"]) == (4, 2, 32.5)
+    assert (target.ranks, target.nodes, target.fields["resources"]["cpu"]) == (16, 2, 8.12)
     assert target.fields["placement"]["exclude_nodes"] == ["busy", "c", "one"]
     assert choose_target(NODES, ["a", "one"]).ranks == 2
+    for names, expected in (("a b c", (24, 3)), ("a b one", (2, 2))):
+        target = choose_target(NODES, names.split())
+        assert (target.ranks, target.nodes) == expected
 
 
 @pytest.mark.parametrize(
     ("names", "code"),
-    [("a", "count"), ("a id-a", "count"), ("a b c", "count"), ("a head", "unknown"), ("a busy", "busy")],
+    [("a", "count"), ("a id-a", "count"), ("a head", "unknown"), ("a busy", "busy")],
 )
 def test_other_nodes_are_refused(names, code):
     assert find_error(choose_target, NODES, names.split()) == (ValueError, f"doctor_node_{code}")

@@ -57,6 +57,16 @@ def test_gradients_cross_the_link_once_per_rank() -> None:
     )
 
 
+def test_hccl_serves_a_mesh_at_once_and_other_nodes_in_turn_at_the_measured_speeds() -> None:
+    def estimate(ranks: int, nodes: int, **speeds: float) -> float:
+        return build_topology(survey(), ranks, nodes, speeds).estimate_dp_all_reduce(1, 1e10)
+
+    assert estimate(8, 1) == pytest.approx(2e10 / 8 / 21e9)
+    assert estimate(8, 1, node=5e9, cluster=1e9) == pytest.approx(2e10 / 8 / 5e9)
+    assert estimate(16, 2) == pytest.approx(15 * 2e10 / 16 / 12.5e9, rel=1e-3)
+    assert estimate(16, 2, node=5e9, cluster=1e9) == pytest.approx(15 * 2e10 / 16 / 1e9, rel=1e-3)
+
+
 def test_compression_halves_the_inter_node_transfer_time() -> None:
     packed = Topology([0, 1], 1e10, SLOW, has_half_gradients=True)
     assert packed.estimate_dp_all_reduce(1, MB) == pytest.approx(2 * 0.001 + MB / 2 / 1e8)

@@ -7,12 +7,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from tests.messages import has_code
 from workers.common.local_spec import validate, work_of
 from workers.common.messages.reason import kind_of
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
 from workers.common.storage.hccl_records import JOINED_STORAGE, read_records, write_record
 from workers.common.wire.devices import DeviceStatus
-from workers.common.wire.hccl import COMMANDS, HcclRecord, HcclStatus, decide_hccl
+from workers.common.wire.hccl import COMMANDS, HcclRecord, HcclStatus, check_rank_count, decide_hccl, list_peer_speeds
 from workers.host import hccl, telemetry
 from workers.host.gateway import is_allowed
 
@@ -42,6 +43,15 @@ def test_only_a_current_pass_grants_a_scope(fields, state, code, remedy):
     assert (decision.state, kind_of(decision.reason)) == (state, code)
     assert decision.scope == (state if state in COMMANDS else "none")
     assert remedy in decision.reason
+
+
+def test_a_pass_covers_its_rank_counts_and_has_its_bandwidth_until_an_upgrade():
+    records = {"node": replace(PASS, ranks=8, bandwidth=70e9), "cluster": replace(PASS, ranks=16, bandwidth=9e9)}
+    status = HcclStatus("a", SOFTWARE, records)
+    assert [{*check_rank_count(status, ranks)} for ranks in (8, 9, 17)] == [set(), {"node"}, {"node", "cluster"}]
+    assert has_code(check_rank_count(status, 17)["cluster"], "hccl_too_many_ranks", most="16", ranks="17")
+    assert list_peer_speeds(status) == {"node": 10e9, "cluster": 9e9}
+    assert list_peer_speeds(replace(status, software={"CANN": "9.0.0"})) == {}
 
 
 def test_a_record_from_before_the_node_joined_holds_until_a_newer_one(tmp_path):
@@ -120,6 +130,13 @@ def test_an_upgrade_invalidates_a_pass(passed, tmp_path, monkeypatch, name):
     work = passed(device, environment=environment)
     changes = decide_hccl(work.hccl).reason.parts["values"]["changes"]
     assert (work.hccl_scope, [change["values"]["name"] for change in changes]) == ("none", [name])
+
+
+def test_a_pass_of_release_0_4_0_opens_but_covers_nothing(passed, tmp_path):
+    status = passed().hccl
+    stored = {"at": PASS.at, "software": status.software | {"transport": "1"}, "failed": []}
+    (tmp_path / write_record(tmp_path, status.machine, "node", PASS)).write_bytes(msgspec.json.encode(stored))
+    assert decide_hccl(passed().hccl).state == "outdated"
 
 
 def test_a_user_without_an_account_stays_on_the_host(passed, monkeypatch):

@@ -153,6 +153,14 @@ def test_the_plan_prefers_a_layout_that_loses_no_steps_to_equally_fast_weight_sh
     assert (through_host.transport, through_host.seconds > 1.03 * sharded.seconds) == ("host", True)
 
 
+def test_the_plan_uses_hccl_on_the_checked_rank_counts_at_the_measured_speed():
+    def plan(**changes):
+        return next(choice for choice in plan_trained(4, hccl_scope="node", **changes) if choice.weights == 4)
+
+    assert [plan(hccl_ranks={"node": ranks}).transport for ranks in (3, 4)] == ["host", "hccl"]
+    assert plan(hccl_speeds={"node": 1e6}).seconds > 1.5 * plan().seconds
+
+
 def test_the_plan_omits_weight_sharding_that_the_program_rules_out():
     trace = replace(make_trained_profile().trace, weights_obstacle="a side channel")
     profile = replace(make_trained_profile(), trace=trace)

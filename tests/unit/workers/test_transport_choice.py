@@ -14,12 +14,21 @@ from workers.collectives.side_channel import (
     schedule_rounds,
 )
 from workers.common.messages.reason import Reason, kind_of, kinds_in
+from workers.common.wire.hccl import is_one_mesh, name_mesh
 from workers.common.wire.protocol import Layout, Member, Plan
-from workers.compute.transport.hccl_library import RECEIVE, SEND, split_group_call
+from workers.compute.transport.hccl_library import RECEIVE, SEND, split_all_to_all
 from workers.numerics.mesh import list_communicators
-from workers.rank.transport_choice import Offer, Why, choose_transport, choose_wait_seconds, is_worth_waiting
+from workers.rank.transport_choice import (
+    Offer,
+    Why,
+    choose_retry_seconds,
+    choose_transport,
+    choose_wait_seconds,
+    is_worth_waiting,
+)
 
 UNCHECKED = Why.of(Reason.of("hccl_unchecked", where="here", command="muster doctor"))
+TOO_MANY = Why.of(Reason.of("hccl_too_many_ranks", where="here", most=8, ranks=9, command="muster doctor"))
 FIRST = Offer("auto", "a", "0", "node", UNCHECKED)
 SECOND = replace(FIRST, device="1")
 
@@ -31,6 +40,10 @@ SECOND = replace(FIRST, device="1")
         ({}, {"scope": "none"}, False, "hccl_unchecked"),
         ({}, {"node": "b", "scope": "cluster"}, False, "hccl_unchecked"),
         ({"scope": "cluster"}, {"node": "b", "device": "0"}, True, "transport_checked"),
+        ({}, {"uncovered": {"node": TOO_MANY}}, False, "hccl_too_many_ranks"),
+        ({"scope": "cluster"}, {"node": "b", "uncovered": {"node": TOO_MANY}}, True, "transport_checked"),
+        ({"scope": "cluster"}, {"node": "b", "uncovered": {"cluster": TOO_MANY}}, False, "hccl_too_many_ranks"),
+        ({"choice": "hccl"}, {"uncovered": {"node": TOO_MANY}, "failed_setups": 9}, True, "transport_set"),
         ({"choice": "hccl", "scope": "none"}, {"node": "b"}, True, "transport_set"),
         ({"choice": "hccl"}, {"choice": "host"}, False, "transport_set"),
         ({"choice": "hccl"}, {"device": "0"}, False, "transport_needs_whole_npus"),
@@ -56,6 +69,21 @@ def test_members_wait_for_hccl_if_they_ask_for_it_or_would_move_gigabytes():
     asking = replace(FIRST, choice="hccl")
     assert choose_wait_seconds([asking, asking], 0, 15) == 15
     assert choose_wait_seconds([asking, replace(asking, is_blocked=True)], 0, 15) == 0
+    assert [choose_wait_seconds([replace(asking, failed_setups=count)], 2**40, 0) > 0 for count in (2, 3)] == [1, 0]
+
+
+def test_the_backoff_of_a_failed_set_up_doubles_up_to_an_hour():
+    assert [*map(choose_retry_seconds, (1, 2, 6, 7, 10_000))] == [60, 120, 1920, 3600, 3600]
+
+
+def test_a_mesh_is_up_to_eight_910bs_of_one_node():
+    def share_mesh(*places, chip="ascend910b"):
+        return is_one_mesh([name_mesh(chip, *place) for place in places])
+
+    assert share_mesh(("a", "0"), ("a", "7"))
+    assert not share_mesh(("a", "7"), ("a", "8"))
+    assert not share_mesh(("a", "0"), ("b", "1"))
+    assert not share_mesh(("a", "0"), ("a", "1"), chip="ascend910_93")
 
 
 @pytest.mark.parametrize(
@@ -109,9 +137,7 @@ def test_each_communicator_is_sent_once():
         assert together(ranks, gather) == [[(0, 1), (0, 2), (1, 0), (1, 3), (2, 3), (3, 2)]] * 4
 
 
-def test_a_large_group_call_is_split_at_the_same_items_on_both_sides():
-    sends = [(SEND, peer, index, 1) for peer in (1, 2) for index in range(1100)]
-    receives = [(RECEIVE, 0, index, 1) for index in range(1100)]
-    sent = [[address for _, peer, address, _ in part if peer == 1] for part in split_group_call(sends, 3)]
-    assert sent == [[address for _, _, address, _ in part] for part in split_group_call(receives, 3)]
-    assert [*map(len, sent)] == [512, 512, 76]
+def test_an_all_to_all_has_one_item_per_link_in_each_call_and_the_largest_first():
+    items = [(SEND, 1, 100, 5), (SEND, 1, 200, 9), (SEND, 1, 50, 5), (SEND, 2, 300, 1), (RECEIVE, 1, 400, 2)]
+    first, second, third, other_peer, received = items
+    assert split_all_to_all(items, 4) == [([second, other_peer], [received]), ([first], []), ([third], []), ([], [])]

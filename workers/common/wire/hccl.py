@@ -1,6 +1,6 @@
 """The results of `muster doctor`'s HCCL checks, and the decision where `transport: auto` may use HCCL."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -8,8 +8,11 @@ import msgspec
 
 from workers.common.messages.reason import NOTHING, Reason
 
-TRANSPORT_VERSION = 1
+TRANSPORT_VERSION = 2
 """Increment it when Muster calls HCCL or the device's runtime in a new way. All nodes then need a new check."""
+MESH_CHIP = "ascend910b"
+MESH_DEVICES = 8
+"""Each 910B has a link to the others of these. Some servers have two such meshes."""
 CheckedScope = Literal["node", "cluster"]
 """Whether ranks communicate within one node, or across nodes."""
 HcclScope = Literal["none", "node", "cluster"]
@@ -30,6 +33,10 @@ class HcclRecord(msgspec.Struct, frozen=True):
     """The versions that were checked, by name."""
     failed: tuple[str, ...]
     """The names of the failed checks. It is empty for a pass."""
+    ranks: int = 0
+    """A pass covers each rank count up to this one. Release 0.4.0 stored none."""
+    bandwidth: float = 0.0
+    """The bytes per second that a rank sent in an all-to-all of `ranks` ranks, or 0 if that is unknown."""
 
 
 class HcclStatus(msgspec.Struct, frozen=True):
@@ -72,6 +79,16 @@ def choose_buffer_mib(ranks: int) -> int:
     return 16 if ranks == 2 else 64
 
 
+def name_mesh(chip_family: str, node: str, device: str) -> str:
+    """Return a name that the directly linked devices of a node share, or "" if the device has no mesh."""
+    return f"{node}/{int(device) // MESH_DEVICES}" if chip_family == MESH_CHIP and device.isdigit() else ""
+
+
+def is_one_mesh(meshes: Sequence[str]) -> bool:
+    """Return whether the devices with these results of `name_mesh` all have links to each other."""
+    return all(meshes) and len(set(meshes)) == 1
+
+
 def decide_hccl(status: HcclStatus) -> HcclDecision:
     """Return where a rank may use HCCL. Use across nodes needs a pass in both scopes."""
     if refusal := _check_record(status, "node"):
@@ -83,9 +100,38 @@ def decide_hccl(status: HcclStatus) -> HcclDecision:
     return HcclDecision("cluster")
 
 
+def list_passes(status: HcclStatus) -> dict[CheckedScope, HcclRecord]:
+    """Return the records that are passes with the present software."""
+    return {scope: record for scope, record in status.records.items() if not _check_record(status, scope)}
+
+
+def check_rank_count(status: HcclStatus, ranks: int) -> dict[CheckedScope, Reason]:
+    """Return the scopes whose pass does not cover this many ranks, each with the reason."""
+    return {
+        scope: Reason.of(
+            "hccl_too_many_ranks", where=_describe(status, scope), most=each.ranks, ranks=ranks, command=COMMANDS[scope]
+        )
+        for scope, each in list_passes(status).items()
+        if ranks > each.ranks
+    }
+
+
+def list_peer_speeds(status: HcclStatus) -> dict[CheckedScope, float]:
+    """Return the measured bytes per second to one peer. Within a mesh, a rank serves all its peers at once."""
+    measured = {scope: each for scope, each in list_passes(status).items() if each.bandwidth and each.ranks > 1}
+    return {
+        scope: record.bandwidth / (min(record.ranks, MESH_DEVICES) - 1 if scope == "node" else 1)
+        for scope, record in measured.items()
+    }
+
+
+def _describe(status: HcclStatus, scope: CheckedScope) -> Reason:
+    return Reason.of("hccl_within_node" if scope == "node" else "hccl_across_nodes", node=status.machine)
+
+
 def _check_record(status: HcclStatus, scope: CheckedScope) -> HcclDecision | None:
     """Return why a scope has no valid pass, or None."""
-    where = Reason.of("hccl_within_node" if scope == "node" else "hccl_across_nodes", node=status.machine)
+    where = _describe(status, scope)
     command = COMMANDS[scope]
     if error := status.errors.get(scope):
         return HcclDecision("unreadable", Reason.of("hccl_record_unreadable", where=where, why=error, command=command))

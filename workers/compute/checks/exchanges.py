@@ -1,9 +1,10 @@
-"""Transfers around a ring of NPUs, with which `muster doctor` tests HCCL's ordering, speed and use of resources."""
+"""Transfers between NPUs, with which `muster doctor` tests HCCL's ordering, speed and use of resources."""
 
 import ctypes
 import math
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -12,6 +13,8 @@ from mindspore import Tensor, mint
 
 from workers.collectives.transport import Communicator, Exchange
 from workers.compute.device.arrays import DeviceArray, allocate_tensor, may_differ, wait_for
+from workers.compute.transport.sums import view_range
+from workers.numerics.flat_buffer import slices
 
 LAYER_SHAPES = ((4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (12288, 4096), (12288, 4096), (4096, 12288))
 """The matrices of one layer of Qwen3-8B."""
@@ -62,6 +65,17 @@ class Ring:
         """Begin to send to the next rank, and to receive from the previous one."""
         return communicator.start({(self.rank + 1) % self.size: sent}, {self.before: received})
 
+    def start_all_to_all(
+        self, communicator: Communicator, sent: list[DeviceArray], received: list[DeviceArray]
+    ) -> Exchange:
+        """Move as many bytes as `start`, but exchange an equal part of each tensor with every other rank."""
+        return communicator.start(self._deal(sent, 1), self._deal(received, -1), len(sent))
+
+    def _deal(self, arrays: list[DeviceArray], direction: int) -> dict[int, list[DeviceArray]]:
+        cuts = [[view_range(array, *cut) for cut in slices(array.size, self.size - 1)] for array in arrays]
+        parts = enumerate(zip(*cuts, strict=True), 1)
+        return {(self.rank + direction * distance) % self.size: [*views] for distance, views in parts}
+
 
 def measure_rank_memory(ranks: int) -> int:
     """Return the size of this rank's device, or its share of the host's memory if that is smaller."""
@@ -69,10 +83,10 @@ def measure_rank_memory(ranks: int) -> int:
     return min(_read_device_memory()[1], host_bytes // ranks)
 
 
-def time_exchange(ring: Ring, communicator: Communicator, sent: list[DeviceArray], into: list[DeviceArray]) -> float:
-    """Return the seconds until the previous rank's tensors are on this rank's device."""
+def time_exchange(start: Callable[[], Exchange], into: list[DeviceArray]) -> float:
+    """Return the seconds until the received tensors are on this rank's device."""
     began = time.perf_counter()
-    ring.start(communicator, sent, into).wait()
+    start().wait()
     wait_for(into[-1].tensor)
     return time.perf_counter() - began
 
@@ -106,7 +120,9 @@ def _transfer_among_kernels(ring: Ring, communicator: Communicator, number: int)
     del scratch
     received = allocate_tensor((count,), ms.int32)
     addresses = _list_addresses(sent, received)
-    exchange = ring.start(communicator, [DeviceArray(sent)], [DeviceArray(received)])
+    max_arrays = number // 2 % 2  # some transfers are all-to-alls
+    sends = {(ring.rank + 1) % ring.size: [DeviceArray(sent)]}
+    exchange = communicator.start(sends, {ring.before: [DeviceArray(received)]}, max_arrays)
     for _ in range(DELAY_KERNELS):
         allocate_tensor((count,), ms.int32).fill_(-1)
     if number % 2:  # not always, because it waits for the kernels

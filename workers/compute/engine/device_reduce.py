@@ -28,8 +28,7 @@ from workers.compute.transport.all_reduce import ROUND_ELEMENTS, DeviceAllReduce
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, cover
-from workers.numerics.rounds import Piece, plan_rounds, route_round
-from workers.numerics.routes import Transfers
+from workers.numerics.rounds import RoundTransfers, plan_rounds, route_round
 
 
 class DeviceReduce:
@@ -68,7 +67,7 @@ class DeviceReduce:
         self._order_sender = find_order_sender(self._groups)
         self._must_send_order = self._rank == self._order_sender
         self._completed: Sequence[int] = ()
-        self._rounds: dict[tuple[int, bool], list[Transfers[Piece]]] = {}
+        self._rounds: dict[tuple[int, bool], list[RoundTransfers]] = {}
         self.times = host.times
 
     def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:

@@ -208,7 +208,8 @@ class Step(PassRunner):
         own = receives.pop(transport.group.rank)
         sends = dict.fromkeys(receives, own) if own else {}
         receives = {rank: values for rank, values in receives.items() if values}
-        transport.get_communicator(groups.dp_group).start(sends, receives).wait()
+        max_arrays = max(map(len, self.model.update.shares))
+        transport.get_communicator(groups.dp_group).start(sends, receives, max_arrays).wait()
         transfer.free_staging()
 
     def release(self, buffers: list[Floats]) -> None:

@@ -6,7 +6,7 @@ window is entered, with the weights of the next window and the gradients of the 
 """
 
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -94,6 +94,16 @@ class Transfer:
     arrivals: list[tuple[Delivery, Value]] = field(default_factory=list)
     """What this rank accumulates afterwards, in order."""
     exchange: Exchange | None = None
+    weight_counts: Counter[int] = field(default_factory=Counter)
+    """The weights that each rank sends to all others."""
+    gradient_counts: Counter[tuple[int, int]] = field(default_factory=Counter)
+    """The gradients that each rank sends to each other one."""
+
+    @property
+    def max_arrays(self) -> int:
+        """See Communicator.start. It is the same on all ranks."""
+        counts = (count + self.weight_counts[sender] for (sender, _), count in self.gradient_counts.items())
+        return max([0, *counts, *self.weight_counts.values()])
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,9 +309,9 @@ class WeightExchange:
             self._add_gradients(transfer, owner)
         sends = self._address(transfer.sends)
         receives = self._address(transfer.receives)
-        if sends or receives:
+        if max_arrays := transfer.max_arrays:
             with self._hooks.waiting():
-                transfer.exchange = self._attached.get_communicator(self._ranks).start(sends, receives)
+                transfer.exchange = self._attached.get_communicator(self._ranks).start(sends, receives, max_arrays)
         self._accumulate(previous)
 
     def _address(self, parts: dict[int, list[Value]]) -> Parts:
@@ -329,6 +339,7 @@ class WeightExchange:
     def _add_weights(self, transfer: Transfer, names: Collection[str]) -> None:
         peers = [peer for peer in range(len(self._ranks)) if peer != self._index]
         for owner, value in self.memory.list_tensors(names):
+            transfer.weight_counts[owner] += 1
             if owner != self._index:
                 transfer.receives[owner].append(value)
                 continue
@@ -348,6 +359,8 @@ class WeightExchange:
             staged += size
             delivery = queue.popleft()
             self._backlog_bytes -= delivery.held_bytes
+            if size:
+                transfer.gradient_counts[delivery.sender, owner] += 1
             value = delivery.value
             if owner == self._index:
                 if value is None:

@@ -1,7 +1,7 @@
 """The all-reduce of gradients in device memory: a reduce-scatter and an all-gather, with the fixed tree's additions.
 
 It runs in rounds (workers/numerics/rounds.py), which start during the last backward pass. The sequence of exchanges
-does not depend on when a rank's gradients are complete, so it is the same on all ranks.
+does not depend on when a rank's gradients are complete, so it is the same on all ranks, and each is an all-to-all.
 """
 
 from collections import defaultdict, deque
@@ -16,8 +16,7 @@ from workers.collectives.transport import Communicator, Exchange, Parts
 from workers.compute.device.arrays import DeviceArray, Value, make_empty
 from workers.compute.transport.sums import view_range
 from workers.numerics.reduction import Subtree, combine
-from workers.numerics.rounds import Piece
-from workers.numerics.routes import Transfers
+from workers.numerics.rounds import Piece, RoundTransfers
 
 ROUND_ELEMENTS = 1 << 26
 """The most partial sums that a rank adds in a round, which take 256 MiB of staging memory in float32."""
@@ -32,7 +31,7 @@ BucketSums = dict[Subtree, DeviceArray]
 class _Scatter:
     """A round whose partial sums are under way."""
 
-    transfers: Transfers[Piece]
+    transfers: RoundTransfers
     parts: list[BucketSums]
     """All partial sums of each piece that this rank reduces."""
     exchange: Exchange | None
@@ -49,7 +48,7 @@ class DeviceAllReduce:
         communicator: Communicator,
         rank: int,
         nodes: Mapping[int, Sequence[Subtree]],
-        rounds: Sequence[Transfers[Piece]],
+        rounds: Sequence[RoundTransfers],
         sums: Sequence[BucketSums],
         sizes: Sequence[int],
         dtype: np.dtype[Any],
@@ -99,7 +98,7 @@ class DeviceAllReduce:
             self._latest.wait()
         return self._totals
 
-    def _scatter(self, transfers: Transfers[Piece]) -> _Scatter:
+    def _scatter(self, transfers: RoundTransfers) -> _Scatter:
         sends = defaultdict[int, list[DeviceArray]](list)
         receives = defaultdict[int, list[DeviceArray]](list)
         for piece, reducer in transfers.sent:
@@ -115,7 +114,8 @@ class DeviceAllReduce:
                     parts[node] = make_empty((length,), self._dtype) if parts else self._view_total(piece)
                     receives[peer].append(parts[node])
             all_parts.append(parts)
-        return _Scatter(transfers, all_parts, self._start(sends, receives))
+        max_arrays = transfers.max_reduced * max(map(len, self._nodes.values()))
+        return _Scatter(transfers, all_parts, self._start(sends, receives, max_arrays))
 
     def _gather(self, scatter: _Scatter) -> None:
         if scatter.exchange is not None:
@@ -130,7 +130,7 @@ class DeviceAllReduce:
                 sends[peer].append(total)
         for piece, reducer in scatter.transfers.fetched:
             receives[reducer].append(self._view_total(piece))
-        self._start(sends, receives)
+        self._start(sends, receives, scatter.transfers.max_shared)
 
     def _view_sums(self, piece: Piece) -> BucketSums:
         return {node: view_range(item, piece.begin, piece.end) for node, item in self._sums[piece.bucket].items()}
@@ -142,10 +142,10 @@ class DeviceAllReduce:
             self._totals[bucket] = make_empty((self._sizes[bucket],), self._dtype) if first is None else first
         return view_range(self._totals[bucket], piece.begin, piece.end)
 
-    def _start(self, sends: Parts, receives: Parts) -> Exchange | None:
-        if not (sends or receives):
+    def _start(self, sends: Parts, receives: Parts, max_arrays: int) -> Exchange | None:
+        if not max_arrays:
             return None
-        self._latest = self._communicator.start(dict(sends), dict(receives))
+        self._latest = self._communicator.start(dict(sends), dict(receives), max_arrays)
         return self._latest
 
 

@@ -96,21 +96,23 @@ class HcclCommunicator:
         self._compute_stream = get_compute_stream()
         self._pending: deque[HcclExchange] = deque()
 
-    def start(self, sends: Parts, receives: Parts) -> HcclExchange:
+    def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> HcclExchange:
         """See Communicator.start."""
+        assert not max_arrays or all(len(items) <= max_arrays for items in sends.values()), "the bound holds"
         exchange = HcclExchange(self, None)
         parts = [(cann.SEND, peer, _stage_send(item)) for peer, items in sends.items() for item in items if item.size]
         sent = len(parts)
         for peer, items in receives.items():
             parts += [(cann.RECEIVE, peer, _stage_receive(item, exchange.staged)) for item in items if item.size]
-        if not parts:
+        is_collective = max_arrays and self._stream.has_all_to_all
+        if not parts and not is_collective:
             return self._pending[-1] if self._pending else exchange
         # `data_ptr` waits until MindSpore's threads have launched all operators, so the batch's event follows them.
         with LINK.awaiting():
             batch = [(way, self._indices[peer], array.tensor.data_ptr(), array.nbytes) for way, peer, array in parts]
         try:
             self._supervision.context.bind()
-            exchange.batch = self._stream.launch(batch, parts, self._compute_stream)
+            exchange.batch = self._stream.launch(batch, parts, self._compute_stream, max_arrays)
         except HcclError as error:
             self._supervision.stop(error)
         sizes = [size for *_, size in batch]

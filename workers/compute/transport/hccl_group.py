@@ -28,10 +28,9 @@ from workers.collectives.side_channel import (
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost, StepAborted, WorkerError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
-from workers.common.wire.hccl import choose_buffer_mib
+from workers.common.wire.hccl import choose_buffer_mib, is_one_mesh
 from workers.common.wire.protocol import Plan
 from workers.compute.device.arrays import to_host, upload
-from workers.compute.internals.runtime import read_chip_family
 from workers.compute.transport import hccl_library as cann
 from workers.compute.transport.hccl import HcclCommunicator, Supervision
 from workers.compute.transport.hccl_stream import HcclStream
@@ -54,17 +53,19 @@ _groups: list["HcclGroup"] = []
 class HcclGroup:
     """Opens the `communicators` of this rank. All members of `group` must create one, and `start` it.
 
-    `step_timeout` is the spec's `limits.step`. Raises HcclError.
+    `step_timeout` is the spec's `limits.step`, and `mesh` the result of `name_mesh`. Raises HcclError.
     """
 
-    def __init__(self, group: Group, communicators: Sequence[Ranks], page: ActivityPage, step_timeout: float) -> None:
+    def __init__(
+        self, group: Group, communicators: Sequence[Ranks], page: ActivityPage, step_timeout: float, mesh: str
+    ) -> None:
         self.is_settled = threading.Event()
         """Set once the communicators have passed the self-test on this rank, or `error` is set."""
         self.failure = NOTHING
         """Why HCCL has failed during training although no peer was lost."""
         self._supervision = Supervision(group, page, cann.get_context(), self._stop)
         self._communicators = tuple(communicators)
-        self._chip_family = read_chip_family()
+        self._mesh = mesh
         self._step_timeout = step_timeout
         self._recovery_seconds = max(MIN_RECOVERY_SECONDS, RECOVERY_SHARE * step_timeout)
         self._streams: list[HcclStream] = []
@@ -182,15 +183,16 @@ class HcclGroup:
     def _open(self, side: Group, earlier: Sequence["HcclGroup"]) -> None:
         while any(each._closer.is_alive() for each in earlier):  # set-ups must not overlap, and share device memory
             self._pause(side, 10 * POLL_SECONDS)
-        has_group_calls = all(all_gather(side, cann.supports_group_calls(self._chip_family), bool))
+        meshes = all_gather(side, self._mesh, str)
         for communicators in schedule_rounds(gather_communicators(side, self._communicators)):
             ranks = next((ranks for ranks in communicators if side.rank in ranks), ())
             with self._initializing():
                 is_root = ranks[:1] == (side.rank,)
                 root_infos = all_gather(side, cann.create_root_info() if is_root else b"", bytes)
-                stream = self._initialize(ranks, side.rank, root_infos[ranks[0]], has_group_calls) if ranks else None
+                stream = self._initialize(ranks, side.rank, root_infos[ranks[0]], meshes) if ranks else None
             if stream is not None:
-                self._test(stream, side)
+                for max_arrays in stream.list_tests():
+                    self._test(stream, max_arrays, side)
             all_gather(side, b"", bytes)
 
     @contextmanager
@@ -208,11 +210,11 @@ class HcclGroup:
                 if self._supervision.error is not None:  # set by another thread meanwhile
                     self._abort.set(self._cause)
 
-    def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, has_group_calls: bool) -> HcclStream:
+    def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, meshes: Sequence[str]) -> HcclStream:
         buffer_mib = choose_buffer_mib(len(ranks))
         timeout = int(np.clip(EXECUTION_TIMEOUT_SHARE * self._step_timeout, *EXECUTION_TIMEOUT_RANGE))
         handle = cann.create_communicator(root_info, ranks.index(rank), len(ranks), buffer_mib, timeout)
-        stream = HcclStream(handle, ranks, rank, uses_group_calls=has_group_calls and len(ranks) > 2)
+        stream = HcclStream(handle, ranks, rank, is_one_mesh=is_one_mesh([meshes[member] for member in ranks]))
         with self._lock:
             if self.error is None:
                 self._streams.append(stream)
@@ -220,8 +222,8 @@ class HcclGroup:
         stream.destroy()
         raise StepAborted(self._cause)
 
-    def _test(self, stream: HcclStream, side: Group) -> None:
-        batch = stream.start_test()
+    def _test(self, stream: HcclStream, max_arrays: int, side: Group) -> None:
+        batch = stream.start_test(max_arrays)
         for _ in range(int(4 * self._recovery_seconds / POLL_SECONDS)):
             with self._lock:  # the closer frees the events and the memory
                 if self.error is None and cann.is_event_complete(batch.done):

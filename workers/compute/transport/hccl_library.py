@@ -7,9 +7,9 @@ import ctypes
 import os
 import struct
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Sequence
-from ctypes import byref, c_char_p, c_int32, c_size_t, c_uint32, c_uint64, c_void_p
+from ctypes import byref, c_char_p, c_int32, c_size_t, c_uint32, c_void_p
 from functools import cache
 from typing import Any
 
@@ -38,10 +38,7 @@ SIGNATURES = {
     "HcclCommInitRootInfoConfig": (c_uint32, c_char_p, c_uint32, c_char_p, c_void_p),
     "HcclCommDestroy": (c_void_p,),
     "HcclBatchSendRecv": (c_char_p, c_uint32, c_void_p, c_void_p),
-    "HcclGroupStart": (),
-    "HcclGroupEnd": (),
-    "HcclSend": (c_void_p, c_uint64, c_int32, c_uint32, c_void_p, c_void_p),
-    "HcclRecv": (c_void_p, c_uint64, c_int32, c_uint32, c_void_p, c_void_p),
+    "HcclAlltoAllV": (*(c_void_p, c_char_p, c_char_p, c_int32) * 2, c_void_p, c_void_p),
 }
 ROOT_INFO_BYTES = 4108
 CONFIG = struct.Struct("@NIIQ II 256x IIII Q Bi 1778x 0Q")
@@ -59,8 +56,6 @@ EVENT_SYNC = 1
 EVENT_PROGRESS = 2
 TO_DEVICE = 1
 TO_HOST = 2
-MAX_GROUP_ITEMS = 2048
-GROUP_CALL_CHIPS = "ascend910b", "ascend910_93"
 Item = tuple[int, int, int, int]
 """SEND or RECEIVE, the peer's rank in the communicator, a device address, and a number of bytes above zero."""
 
@@ -141,40 +136,37 @@ def launch_batch(communicator: int, stream: int, items: Sequence[Item]) -> None:
     call("HcclBatchSendRecv", packed, len(items), communicator, stream)
 
 
-def supports_group_calls(chip_family: str) -> bool:
-    """Return whether `launch_group_calls` is available."""
-    try:
-        _find_function("HcclGroupEnd")
-    except HcclError:
-        return False
-    return chip_family in GROUP_CALL_CHIPS
+def launch_all_to_all(communicator: int, stream: int, items: Sequence[Item], size: int, calls: int) -> None:
+    """Do the same as `launch_batch`, on all links at once, in `calls` collectives that all `size` ranks must make.
 
-
-def launch_group_calls(communicator: int, stream: int, items: Sequence[Item], size: int) -> None:
-    """Do the same as `launch_batch`, on up to eight links at a time. The two kinds of call do not match each other.
-
-    HcclGroupEnd does not report a failed launch. The peers then stay blocked, so the step cannot be committed.
+    The ranks must share one mesh. Otherwise each call blocks the host until all ranks have made it.
     """
-    for part in split_group_call(items, size):
-        call("HcclGroupStart")
-        try:
-            for direction, peer, address, length in part:
-                call(
-                    "HcclSend" if direction == SEND else "HcclRecv", address, length, UINT8, peer, communicator, stream
-                )
-        finally:
-            call("HcclGroupEnd")
+    for sends, receives in split_all_to_all(items, calls):
+        call("HcclAlltoAllV", *_pack_side(sends, size), *_pack_side(receives, size), communicator, stream)
 
 
-def split_group_call(items: Sequence[Item], size: int) -> list[list[Item]]:
-    """Split items so that a send and its receive have the same part's number, in a communicator of `size` ranks."""
-    per_link = max(1, MAX_GROUP_ITEMS // (2 * (size - 1)))
+def split_all_to_all(items: Sequence[Item], calls: int) -> list[tuple[list[Item], list[Item]]]:
+    """Return each call's sends and receives, at most one for each peer.
+
+    A call lasts as long as its largest item, so the first has the largest of each link, and so on.
+    """
+    parts: list[tuple[list[Item], list[Item]]] = [([], []) for _ in range(calls)]
     counts = Counter[tuple[int, int]]()
-    parts = defaultdict[int, list[Item]](list)
-    for item in items:
-        parts[counts[item[:2]] // per_link].append(item)
+    for item in sorted(items, key=lambda item: -item[3]):
+        parts[counts[item[:2]]][item[0]].append(item)
         counts[item[:2]] += 1
-    return list(parts.values())
+    return parts
+
+
+def _pack_side(items: Sequence[Item], size: int) -> tuple[int, bytes, bytes, int]:
+    """Return a buffer, its counts and offsets, and their type. HCCL touches only the items, so none is copied."""
+    base = min((address for _, _, address, _ in items), default=0)
+    counts = [0] * size
+    offsets = [0] * size
+    for _, peer, address, length in items:
+        counts[peer] = length
+        offsets[peer] = address - base
+    return base, struct.pack(f"{size}Q", *counts), struct.pack(f"{size}Q", *offsets), UINT8
 
 
 def is_event_complete(event: int) -> bool:

@@ -19,10 +19,8 @@ GRACE_SECONDS = 0.05
 """Time in which a batch may still end by itself before its stream is aborted."""
 BLOCKED_SECONDS = 0.5
 """A launch that takes longer waits for a peer."""
-TEST_SIZES = 4099, (128 << 10) + 3
-"""Two arrays per peer, which old releases of HCCL refuse, at unaligned addresses. Above 128 KiB, a group call uses
-several links at a time.
-"""
+TEST_SIZES = 4099, 16387
+"""Two arrays per peer, which old releases of HCCL refuse, at unaligned addresses."""
 
 
 @dataclass(eq=False, slots=True)
@@ -39,24 +37,25 @@ class Batch:
 class HcclStream:
     """Owns a communicator's handle. One thread launches and completes batches, and another may `stop` them."""
 
-    def __init__(self, handle: int, ranks: tuple[int, ...], rank: int, *, uses_group_calls: bool) -> None:
+    def __init__(self, handle: int, ranks: tuple[int, ...], rank: int, *, is_one_mesh: bool) -> None:
         self.ranks = ranks
+        self.has_all_to_all = is_one_mesh and len(ranks) > 2
+        """Whether an all-to-all is a collective. Otherwise it is a batch, which serves one peer after another."""
         self.was_aborted = False
         self._rank = rank
         self._handle = handle
-        self._uses_group_calls = uses_group_calls
         self._stream = 0
         self._launching = threading.RLock()
         self._is_stopped = False
         self.is_connected = False
-        """Whether the first launch, which waits for the peers, has returned."""
+        """Whether the latest test's launch, which waits for the peers, has returned."""
         self._pending: deque[Batch] = deque()
         self._spare: list[Batch] = []
         self._events: list[int] = []
         self._test_memory = 0
 
-    def launch(self, items: Sequence[Item], memory: object, after: int | None) -> Batch:
-        """Queue a batch behind the present tasks of the stream `after`. Raises HcclError."""
+    def launch(self, items: Sequence[Item], memory: object, after: int | None, max_arrays: int = 0) -> Batch:
+        """Queue a batch behind the present tasks of the stream `after`; see Communicator.start. Raises HcclError."""
         with self._launching:
             self._require_open()
             self._stream = self._stream or create("aclrtCreateStream")
@@ -66,8 +65,8 @@ class HcclStream:
             if after is not None:
                 call("aclrtRecordEvent", batch.ready, after)
                 call("aclrtStreamWaitEvent", self._stream, batch.ready)
-            if self._uses_group_calls:
-                cann.launch_group_calls(self._handle, self._stream, items, len(self.ranks))
+            if max_arrays and self.has_all_to_all:
+                cann.launch_all_to_all(self._handle, self._stream, items, len(self.ranks), max_arrays)
             else:
                 cann.launch_batch(self._handle, self._stream, items)
             call("aclrtRecordEvent", batch.done, self._stream)
@@ -89,13 +88,18 @@ class HcclStream:
         batch.memory = None
         self._spare.append(batch)
 
-    def start_test(self) -> Batch:
+    def list_tests(self) -> list[int]:
+        """Return the `max_arrays` of each test. Batches and collectives have separate links."""
+        return [0, len(TEST_SIZES)] if self.has_all_to_all else [0]
+
+    def start_test(self, max_arrays: int) -> Batch:
         """Exchange patterns with all peers. This creates the links, and so blocks until they do the same."""
         peers = [index for index, peer in enumerate(self.ranks) if peer != self._rank]
         sent = b"".join(_draw_pattern(self._rank, self.ranks[peer]) for peer in peers)
         size = 2 * len(sent)
         with self._launching:
             self._require_open()
+            self.is_connected = False
             self._test_memory = create("aclrtMalloc", size, 0)
             call("aclrtMemcpy", self._test_memory, size, sent.ljust(size, b"\0"), size, cann.TO_DEVICE)
             items = []
@@ -103,7 +107,7 @@ class HcclStream:
             for direction, peer, length in product((cann.SEND, cann.RECEIVE), peers, TEST_SIZES):
                 items.append((direction, peer, address, length))
                 address += length
-            return self.launch(items, None, None)
+            return self.launch(items, None, None, max_arrays)
 
     def finish_test(self, batch: Batch) -> None:
         """Check what the ended test has received. Raises HcclError."""
@@ -126,8 +130,6 @@ class HcclStream:
         while not self._launching.acquire(timeout=BLOCKED_SECONDS):
             if self.is_connected:
                 self._abort()  # the stream's queue is full
-            elif self._uses_group_calls:  # HcclGroupEnd would read the destroyed communicator
-                return  # nothing is queued yet, and `destroy` waits for HCCL's connection timeout
             else:
                 self._destroy_handle()  # only this ends the wait for a link
         self._launching.release()
@@ -147,8 +149,6 @@ class HcclStream:
 
     def destroy(self) -> None:
         """Free everything, after `stop`. Raises HcclError."""
-        with self._launching:
-            self.stop()
         while self._handle:
             self._destroy_handle()
         while self._events:

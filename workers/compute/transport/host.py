@@ -72,7 +72,7 @@ class HostCommunicator:
         self._whole: dict[tuple[str, int], Array] = {}
         """Only Ascend has reliable views. Elsewhere, each direction and peer stages the tensor that is in progress."""
 
-    def start(self, sends: Parts, receives: Parts) -> "HostCommunicator":
+    def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> "HostCommunicator":
         """See Communicator.start."""
         # Peers that get the same values share one copy of each chunk.
         streams: dict[tuple[int, ...], list[int]] = {}

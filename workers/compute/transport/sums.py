@@ -114,7 +114,8 @@ class AllReduce:
         self._nonempty = [each for each in self._all if each.total.size]
         sends = {peer: [item for each in self._nonempty for item in each.list_sends(peer)] for peer in tree.peers}
         receives = {peer: [item for each in self._nonempty for item in each.list_receives(peer)] for peer in tree.peers}
-        self._exchange: Exchange | None = tree.communicator.start(sends, receives) if self._nonempty else None
+        max_arrays = len(self._nonempty) * max(map(len, tree.nodes.values()))
+        self._exchange: Exchange | None = tree.communicator.start(sends, receives, max_arrays) if max_arrays else None
         for each in self._nonempty:
             each.stack_own()
 
@@ -125,7 +126,8 @@ class AllReduce:
         parts = {each: each.add() for each in self._nonempty if each.is_split}
         if parts:
             receives = {peer: [each.view_total(peer) for each in parts] for peer in tree.peers}
-            self._exchange = tree.communicator.start(dict.fromkeys(tree.peers, (*parts.values(),)), receives)
+            sends = dict.fromkeys(tree.peers, (*parts.values(),))
+            self._exchange = tree.communicator.start(sends, receives, len(parts))
         for each in self._nonempty:
             if each.is_split:
                 each.view_total(tree.rank)[...] = parts[each]

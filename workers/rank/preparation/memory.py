@@ -11,12 +11,13 @@ from workers.common.errors import ProgramError, RestartRequired, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import folder
 from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.hccl import list_peer_speeds
 from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.device.runtime import get_device, is_cpu_target
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, USED, read_pool
 from workers.memory.admission import HostMemory, check_device_layout, check_layout, check_resharding
-from workers.memory.estimate import BlockProfile, ProcessMemory, choose_hccl_scope
+from workers.memory.estimate import BlockProfile, ProcessMemory, choose_hccl_scope, list_hccl_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
 from workers.numerics.mesh import Mesh
@@ -50,6 +51,8 @@ class MemoryPlanner:
             hccl_scope=choose_hccl_scope(work),
             has_resident_gradients=is_ascend,
             has_half_sums=is_ascend and work.precision.gradients == "bf16",
+            hccl_ranks=list_hccl_ranks(work),
+            hccl_speeds=list_peer_speeds(work.hccl),
         )
 
     def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:
@@ -106,7 +109,7 @@ class MemoryPlanner:
         pairs = zip(trace.calls, first.trace.calls, strict=True)
         calls = tuple(replace(own, seconds=other.seconds, cost=other.cost) for own, other in pairs)
         agreed = replace(self.profile, process=first.process, limit=first.limit, hccl_scope=first.hccl_scope)
-        return replace(agreed, trace=replace(trace, calls=calls))
+        return replace(agreed, hccl_ranks=first.hccl_ranks, trace=replace(trace, calls=calls))
 
 
 def _measure_device() -> ProcessMemory:
