@@ -1,7 +1,7 @@
 """The default micro-batch size of a fine-tuning job on NPUs, as pure functions of the request, the model and the data.
 
 The host launches the same kernels for any number of tokens, so a short micro-batch leaves the device idle. The size
-affects the weights. It therefore never depends on the ranks, and the stored spec has it.
+affects the weights. It therefore depends on the ranks only if they could not run it, and the stored spec has it.
 """
 
 from api.finetune.devices import Choice
@@ -19,7 +19,7 @@ MIN_ADVISED_FACTOR = 4
 
 
 def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Choice:
-    """Complete the spec of a new job. Raises ValueError if its ranks need more micro-batches than the default gives."""
+    """Complete the spec of a new job."""
     fields = read_fields(spec)
     if fields is None or not _has_default_size(request) or fields.resources.device != "npu" or fields.start_from:
         return Choice(spec)
@@ -31,8 +31,8 @@ def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Ch
     size = _find_size(batch, NODE_RANKS, min(most, report.max_micro_batch_size))
     copies = max(1, count_model_copies(fields))
     fitting = _find_size(batch, copies, report.max_micro_batch_size)
-    if size > 1 and batch // size < copies:
-        raise ValueError(Reason.of("finetune_micro_batch_ranks", size=size, count=batch // size, value=fitting))
+    if size > 1 and batch // size < copies:  # release 0.4.0 accepts this request, with a size of 1
+        return Choice(spec, (Reason.of("finetune_micro_batch_ranks", size=size, count=batch // size, value=fitting),))
     notes = []
     if size > 1:
         notes.append(Reason.of("finetune_micro_batch", size=size, tokens=MAX_MICRO_BATCH_TOKENS, count=batch // size))

@@ -146,8 +146,7 @@ def _submit_request(
         report = Report()
     else:
         report = check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
-        with refusing_options():
-            sized = choose_micro_batch(request, choice.spec, report)
+        sized = choose_micro_batch(request, choice.spec, report)
         draft = SpecDraft.of(sized.spec | {"bundle": digest})
         notes = [*notes, *sized.notes]
     memory_notes = _check_memory(draft.fields, report, back)

@@ -193,10 +193,9 @@ def test_the_default_micro_batch_size_on_npus_follows_the_tokens(most, options, 
     assert choose_size(most, **options) == expected
 
 
-def test_ranks_never_change_the_default_micro_batch_size():
+def test_ranks_change_the_default_micro_batch_size_only_if_they_cannot_run_it():
     assert {choose_size(8, global_batch_size=32, ranks=ranks)[0] for ranks in range(1, 9)} == {4}
-    with pytest.raises(ValueError, match=pattern("finetune_micro_batch_ranks", size=4, count=8, value=2)):
-        choose_size(8, global_batch_size=32, ranks=16)
+    assert choose_size(8, global_batch_size=32, ranks=16) == (1, 32, "batch_ranks")
 
 
 def test_the_longest_sample_bounds_the_micro_batch_size(tmp_path):
