@@ -176,7 +176,8 @@ class AcceptanceRun:
         """Begin the measurements if the devices are NPUs with bf16, which the estimates describe."""
         if self._request.device != "npu" or self._is_simulated:
             return
-        first = next((each for each in self._inventory["statuses"] if str(each["index"]) == self._free[0]), {})
+        statuses = {str(each["index"]): each for each in self._inventory["statuses"]}
+        first = statuses.get(self._free[0], {})
         chip = first.get("model", "")
         if npu_lacks_bf16(chip):
             self._runner.record(Result("kernels", None, Reason.of("acceptance_no_bf16", chip=chip)))

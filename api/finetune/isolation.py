@@ -14,14 +14,13 @@ from typing import Any
 
 import psutil
 
-from api.finetune.report import Message, Refusal, Report
+from api.finetune.report import MAX_RECORDS, Message, Refusal, Report
 from service.settings import ROOT
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
 from workers.isolation.sandbox import Sandbox
 
-MAX_RECORDS = 1000
 TIMEOUT_SECONDS = 30
 """Below the SDK's request timeout."""
 MAX_COPY_BYTES = 256 << 20

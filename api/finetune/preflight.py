@@ -5,10 +5,9 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from api.finetune.isolation import MAX_RECORDS
 from api.finetune.model_checks import CheckedModel, check_model
 from api.finetune.pretrain_checks import check_pretraining
-from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Message, Report, Span, refusing
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Report, Span, refusing
 from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields

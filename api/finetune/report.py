@@ -10,6 +10,8 @@ from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.recipes.finetune.options import OptionError
 
+MAX_RECORDS = 1000
+"""The records that the service reads to check a job."""
 MAX_MICRO_BATCH_TOKENS = 2048
 """The most tokens, with padding, that a default micro-batch of several samples has."""
 
