@@ -108,7 +108,7 @@ def test_up_shows_component_status_only_on_a_terminal(is_terminal: bool, tmp_pat
 def test_an_interrupted_benchmark_stops_its_muster(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
 
-    def run(home: Path, word: str, *_: str) -> None:
+    def run(home: Path, word: str, *_: str, tree: Path) -> None:
         asked.append(word)
         if word in (when, "down"):  # a second interrupt during the shutdown
             os.kill(os.getpid(), signal.SIGTERM)

@@ -167,7 +167,7 @@ def test_a_large_job_has_longer_polls_until_a_host_misses_one(host, tmp_path: Pa
                 call.set_result(encode(report(1).report))
             call = host.report.take()
             waits.append(call.arguments["wait"])
-    assert waits == [4, 0.01, 4]
+    assert waits == [10.24, 0.01, 10.24]
 
 
 def test_hosts_take_no_threads(host, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
