@@ -108,7 +108,8 @@ class SimulatedService:
         is_planned = plan is not last_plan
         if is_planned and plan is not None and plan.restore is None:
             self.regroups.append(self.meter.seconds - self._regroup_began)
-        has_lost_peers = any(self.world.hosts[name].rank.lost for name in self.list_hosts())
+        ranks = (self.world.hosts[name].rank for name in self.list_hosts())
+        has_lost_peers = any(rank.lost and rank.state != "training" for rank in ranks)  # a report keeps its last loss
         if is_planned or not has_lost_peers:
             self._regroup_began = self.meter.seconds
 
