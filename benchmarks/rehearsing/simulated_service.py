@@ -21,6 +21,7 @@ from service.store import tables as t
 from service.store.engine import reading, writing
 from tests.unit.api.bench import Bench
 from workers.common.jobfolder import packing
+from workers.common.wire.protocol import Plan
 from workers.recipes.finetune import FOLDER
 
 Json = Any
@@ -108,10 +109,16 @@ class SimulatedService:
         is_planned = plan is not last_plan
         if is_planned and plan is not None and plan.restore is None:
             self.regroups.append(self.meter.seconds - self._regroup_began)
-        ranks = (self.world.hosts[name].rank for name in self.list_hosts())
-        has_lost_peers = any(rank.lost and rank.state != "training" for rank in ranks)  # a report keeps its last loss
-        if is_planned or not has_lost_peers:
+        if is_planned or not self._has_lost_peers(plan):
             self._regroup_began = self.meter.seconds
+
+    def _has_lost_peers(self, plan: Plan | None) -> bool:
+        """Return whether a member waits for a new plan. A broken replica's ranks wait for a replacement."""
+        names = self.list_hosts()
+        if plan is not None and plan.job == self.job:
+            members = {member.host for member in plan.members}
+            names = [name for name in names if name.number in members]
+        return any(self.world.hosts[name].rank.lost for name in names)
 
     def _run_pass(self) -> None:
         woken = self.cluster.listen()
