@@ -51,9 +51,8 @@ def describe_finetune(folder, node, model, params, **fields):
 def test_a_kernel_that_is_wrong_only_at_the_jobs_length_fails_the_job(tmp_path):
     node = create_node(tmp_path, 1, tracing=False)
     node.inject("wrong_results", kernel="aclnnSwiGluGrad", min_length=LONG_ROWS)
-    np.save(
-        tmp_path / "tokens.npy", np.random.default_rng(0).integers(0, tiny_model.VOCABULARY, 2 * LONG_ROWS, np.int32)
-    )
+    tokens = np.random.default_rng(0).integers(0, tiny_model.CONFIG["vocab_size"], 2 * LONG_ROWS, np.int32)
+    np.save(tmp_path / "tokens.npy", tokens)
     params = {"data": str(tmp_path / "tokens.npy"), "length": 192, "lora": 4}
     spec = describe_finetune(tmp_path, node, "", params, steps=1, shards=1, shard_batch=LONG_ROWS // 192)
     with pytest.raises(LocalFailed, match=pattern("conformance_in_block", name="layers.1")):
