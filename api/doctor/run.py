@@ -208,8 +208,11 @@ class AcceptanceRun:
         if ranks and not self._is_simulated and not self._inventory["no_collectives"]:
             # A failure revokes the pass even if no rank starts.
             self._findings.statuses = {self._inventory["machine"]: HcclStatus()}
-            _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._findings)
-            self._report.measurements += speed.list_all_to_all(self._report.results, ranks)
+            try:
+                _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._findings)
+            finally:  # a later check may hang until Ctrl-C
+                if self._findings.bandwidth:
+                    self._report.measurements.append(speed.compare_all_to_all(self._findings.bandwidth, ranks))
             return
         for name in names:
             self._runner.record(Result(name, None, Reason.of("doctor_needs_devices")))

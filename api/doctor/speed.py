@@ -12,12 +12,12 @@ from typing import Any
 from api.client import Result as JobResult
 from api.doctor.errors import CheckFailed
 from api.doctor.jobs import Json, Launcher
-from api.doctor.report import Measurement, Report, Result
+from api.doctor.report import Measurement, Report
 from api.doctor.training import compare_results
 from service.planning import assumptions as assumed
 from service.planning.devices import devices
 from service.planning.host_path import MESH_LINKS
-from workers.common.messages.reason import Reason, parts_of, walk
+from workers.common.messages.reason import Reason
 from workers.common.wire.devices import find_peak_flops
 from workers.common.wire.findings import parse_findings
 from workers.recipes import finetune
@@ -111,12 +111,10 @@ def _derate(peak: float) -> list[float]:
     return [peak * efficiency for efficiency in assumed.EFFICIENCIES]
 
 
-def list_all_to_all(results: Sequence[Result], ranks: int) -> list[Measurement]:
-    """Return the bandwidth that `hccl_speed` has measured within a node, whatever its verdict."""
-    messages = (message for result in results for message in walk(parts_of(result.text)))
-    rates = [float(message["values"]["hccl"]) * 1e9 for message in messages if message["kind"] == "doctor_speeds"]
+def compare_all_to_all(bandwidth: float, ranks: int) -> Measurement:
+    """Return the row for the bytes per second that `hccl_speed` has measured within a node."""
     expected = _derate(min(ranks - 1, MESH_LINKS) * assumed.LINK_BYTES_PER_SECOND)
-    return [Measurement(Reason.of("measured_all_to_all", ranks=ranks), "GB/s", rate, expected) for rate in rates]
+    return Measurement(Reason.of("measured_all_to_all", ranks=ranks), "GB/s", bandwidth, expected)
 
 
 class SpeedChecks:

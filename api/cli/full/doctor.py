@@ -108,8 +108,10 @@ def _test_device(run: Run, report: Report, path: Path) -> bool:
     except KeyboardInterrupt:
         report.limits.append(Reason.of("acceptance_interrupted"))
     finally:
-        _write_report(report, path)
-    _show_results(report)
+        try:
+            _write_report(report, path)
+        finally:  # without the file, the terminal has the only copy
+            _show_results(report)
     verdict = report.mask(report.describe_verdict(_localize))
     out.print(sanitize(f"{verdict} {_localize(Reason.of('acceptance_written', path=path))}"))
     return report.has_passed

@@ -163,9 +163,7 @@ def test_the_recipe_runs_at_each_length_and_must_have_one_hash_on_all_devices(tm
 
 def test_the_all_to_all_is_compared_with_the_links_that_it_can_use(monkeypatch):
     monkeypatch.setattr(speed.assumed, "EFFICIENCIES", (0.5,))
-    speeds = Reason.of("doctor_speeds", hccl="61.50", host="3.00", parameters="1")
-    [found] = speed.list_all_to_all([Result("hccl_speed", False, Reason.of("doctor_speed_failed", result=speeds))], 4)
-    assert found.format_values() == ("61.5 GB/s", "42 GB/s")
+    assert speed.compare_all_to_all(61.5e9, 4).format_values() == ("61.5 GB/s", "42 GB/s")
 
 
 def test_the_report_is_in_both_languages_and_the_terminal_in_its_own(doctor):
@@ -184,6 +182,20 @@ def test_an_unwritable_report_is_refused_before_any_check(doctor, tmp_path, name
     assert ended.code == 3
     assert has_code(output, "doctor_report_unwritable", path=re.escape(repr(str(tmp_path / name))))
     assert "python" not in output
+
+
+def test_the_terminal_shows_the_results_if_the_report_becomes_unwritable(doctor, tmp_path):
+    report = tmp_path / "report.md"
+
+    def block_report():
+        report.unlink()
+        report.mkdir()
+        return 0, print_findings(("matmul", False, "differs")), ""
+
+    ended, output = doctor("operators", block_report)
+    assert ended.code == 3
+    assert has_code(output, "doctor_report_unwritable")
+    assert "differs" in output
 
 
 @pytest.mark.slow
