@@ -1,10 +1,19 @@
 """Jobs that choose HCCL, fall back to the host, lose ranks and rescale, on the CANN emulator."""
 
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.emulated.elasticity import LAYOUTS, open_job, run_kills, run_rescales
 from tests.messages import has_code
-from workers.common.messages.reason import Reason, kinds_in
+from tests.unit.workers.test_hccl_records import PASS, SOFTWARE, SPEC
+from workers.common.local_spec import validate, work_of
+from workers.common.messages.reason import NOTHING, Reason, kinds_in
+from workers.common.wire.hccl import HcclStatus
+from workers.rank import transport_switch
+from workers.rank.preparation import memory
 
 pytestmark = pytest.mark.mindspore
 ASKED = {"transport": "hccl"}
@@ -25,6 +34,22 @@ def start_generation(job, work, **changes):
     """Return whether the members use HCCL in their first step, with these changes to their configuration."""
     [is_direct] = {entry["is_direct"] for entry in job.hold(order={"work": work}, **changes)}
     return is_direct
+
+
+def test_a_pass_gives_its_rank_count_to_the_offer_and_its_bandwidth_to_the_planner(tmp_path, monkeypatch):
+    monkeypatch.setattr(transport_switch, "_find_obstacle", lambda work: NOTHING)
+    status = HcclStatus("a", SOFTWARE, {"node": replace(PASS, ranks=4, bandwidth=30e9)})
+    work = replace(work_of(validate(SPEC), tmp_path, 0, ""), hccl=status, hccl_scope="node")
+
+    def list_uncovered(ranks):
+        generation = SimpleNamespace(rank_state=SimpleNamespace(work=work), group=SimpleNamespace(size=ranks))
+        return [*transport_switch._make_offer(generation, "127.0.0.1:1", 0).uncovered]
+
+    assert (list_uncovered(4), list_uncovered(5)) == ([], ["node"])
+    monkeypatch.setattr(memory, "get_device", lambda kind: SimpleNamespace(read_memory=lambda: 1 << 30))
+    profile = memory.MemoryPlanner(Mock(initial_bytes=0), work).profile
+    assert (profile.uses_hccl(4, True), profile.uses_hccl(5, True)) == (True, False)
+    assert profile.hccl_speeds == {"node": 10e9}
 
 
 def test_a_job_trains_until_hccl_is_ready_and_falls_back_to_the_host():

@@ -98,7 +98,7 @@ class HcclCommunicator:
 
     def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> HcclExchange:
         """See Communicator.start."""
-        assert not max_arrays or all(len(items) <= max_arrays for items in sends.values()), "the bound holds"
+        assert not max_arrays or all(len(items) <= max_arrays for items in (*sends.values(), *receives.values()))
         exchange = HcclExchange(self, None)
         parts = [(cann.SEND, peer, _stage_send(item)) for peer, items in sends.items() for item in items if item.size]
         sent = len(parts)
