@@ -10,6 +10,7 @@ from service.control.scheduling.job_length import classify_length
 from service.control.state.job import Job, StepTime
 from service.control.state.observation import Node
 from service.controller import scheduler
+from service.controller.status import StatusWriter
 from service.store.cordons import CordonStore
 from service.store.jobs import JobStore
 from service.store.queries import Queries
@@ -343,3 +344,17 @@ def test_a_failure_is_handled_without_waiting_for_a_scheduling_pass(monkeypatch)
         monkeypatch.setattr(scheduler, "allocate", record_phase)
         cluster.turn()
         assert phases == ["REGROUPING"]
+
+
+def test_ranks_get_their_plan_before_their_status_is_stored(monkeypatch):
+    with shared_cluster(a=1) as cluster:
+        is_sent = []
+
+        def note_plan(writer, snapshot, seen):
+            if snapshot.generation and snapshot.generation.addresses:
+                is_sent.append(all(host.plan for host in cluster.world.hosts.values()))
+
+        monkeypatch.setattr(StatusWriter, "show_ranks", note_plan)
+        cluster.submit("job")
+        cluster.reach(job=1)
+        assert set(is_sent) == {True}
