@@ -179,10 +179,17 @@ def test_web_ui_is_translated_to_chinese(muster: Muster, page: Page) -> None:
     page.goto(str(muster.client._http.base_url))
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("作业")
-    page.wait_for_load_state()  # the heading appears before the script of the button has run
+    expect(page.locator("#language")).to_be_enabled()
     save_screenshot(page, "jobs-zh")
-    page.locator("#language").click()
+    delayed: list[Route] = []
+    page.route("**/static/muster.js", lambda route: delayed.append(route), times=1)
+    with page.expect_request("**/static/muster.js"):
+        page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("Jobs")
+    expect(page.locator("#language")).to_be_disabled()  # until its script has run
+    eventually(lambda: page.title() and delayed)  # Playwright runs handlers only during its calls
+    delayed[0].continue_()
+    expect(page.locator("#language")).to_be_enabled()
 
 
 def test_token_login_opens_the_web_ui(muster: Muster, page: Page) -> None:

@@ -290,8 +290,11 @@ document.getElementById("language").addEventListener("click", () => {
   const other = document.documentElement.lang === "en" ? "zh" : "en";
   // biome-ignore lint/suspicious/noDocumentCookie: the Cookie Store API needs HTTPS
   document.cookie = `lang=${other}; path=${siteUrl("/")}; max-age=31536000; samesite=strict`;
-  location.reload();
+  // Chromium stores a cookie asynchronously. Reading it waits for that, so the reload cannot overtake it.
+  if (document.cookie.includes(`lang=${other}`)) location.reload();
 });
+// A click before this script has run would be lost.
+for (const id of ["theme", "language"]) document.getElementById(id).disabled = false;
 // Carry the URL fragment (the chart options) through sign-in, since the server never sees it.
 const returnTo = document.querySelector("input[name=to]");
 if (returnTo) returnTo.value += location.hash;
