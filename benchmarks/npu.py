@@ -9,7 +9,7 @@ workspaces of attention, grouped matmul and the embedding's gradient. A device h
 allocator takes at most 15/16. To fit one machine, the ranks' placeholder weights share host memory, and each rank is
 admitted as if it were alone.
 
-Qwen3-8B runs all 36 layers with recomputation, and on eight ranks, which recompute six layers. The other rows are
+Qwen3-8B runs all 36 layers with recomputation, and on eight ranks, which recompute seven layers. The other rows are
 extrapolated from 2 and 3 layers, or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are
 those of two layers with a small vocabulary. Only later checkpoints count: the first one downloads frozen weights, as
 does the final hash. Short chats are unpacked records of 64 to 192 tokens, with the micro-batch size that the API

@@ -13,8 +13,8 @@ MAX_HOST_BYTES = 1e6
 MAX_RING_RATIO = 1.1
 MIN_FULL_MFU_PERCENT = 30
 MIN_TENSOR_MFU_PERCENT = 20
-RECOMPUTED_LAYERS = 6
-"""Without any, `muster plan` gives 64.1 GB, and admission refuses the job."""
+RECOMPUTED_LAYERS = 7
+"""Without any, admission refuses the job. These keep it below the 15/16 of the device that MindSpore takes."""
 FULL = {"lora": 0}
 LAYOUTS = {
     "data parallel 4": (4, {}),
