@@ -47,6 +47,8 @@ def describe_node(folder):
     devices = [HEADER, RULE]
     processes = [PROCESS_HEADER, RULE]
     for index in range(int(settings["devices"])):
+        if not Path(settings["device_folder"], f"davinci{index}").exists():  # a container has only some of the NPUs
+            continue
         used, usage = read_usage(settings["device_folder"], index)
         health = "Critical" if (folder / "faults" / f"{index}.lost").exists() else "OK"
         memory = f"{used >> 20:<5}/ {total}"

@@ -175,7 +175,12 @@ API const char *aclrtGetSocName() {
 }
 
 API int aclrtGetDeviceCount(uint32_t *count) {
-  return guard([&](Lock &) { *count = list_visible_devices().size(); });
+  return guard([&](Lock &) {
+    *count = list_visible_devices().size();
+    const char *visible = getenv("ASCEND_RT_VISIBLE_DEVICES");
+    bool is_invalid = *count == 0 && visible && *visible && !get_device_table().devices.empty();
+    if (is_invalid) throw Error{NO_DEVICE, std::string("ASCEND_RT_VISIBLE_DEVICES is invalid: ") + visible};
+  });
 }
 
 API int aclrtSetDevice(int32_t device) {
