@@ -1,5 +1,6 @@
 """Reading weight files that the safetensors library wrote."""
 
+import errno
 import json
 import tracemalloc
 
@@ -71,3 +72,12 @@ def test_invalid_files_are_refused(tmp_path, files, code):
         (tmp_path / name).write_bytes(data)
     with pytest.raises(ProgramError, match=pattern(f"weights_{code}")):
         index_weights([tmp_path])
+
+
+def test_a_private_file_is_refused_with_the_remedy_for_its_permissions(tmp_path, monkeypatch):
+    def deny(file):
+        raise PermissionError(errno.EACCES, "Permission denied", str(file))
+
+    monkeypatch.setattr("workers.weights.pretrained.files.index_file", deny)  # root may read any file
+    with pytest.raises(ProgramError, match=pattern("weights_denied", path=".*a.safetensors")):
+        index_weights([tmp_path / "a.safetensors"])

@@ -39,6 +39,8 @@ def index_weights(paths: Iterable[Path]) -> dict[str, FileTensor]:
                 first = tensors[name].path
                 second = tensor.path
                 raise ProgramError(Reason.of("weights_duplicate", name=name, first=first, second=second))
+    except PermissionError as error:  # safetensors creates files that only their owner can read
+        raise ProgramError(Reason.of("weights_denied", path=error.filename)) from error
     except OSError as error:
         raise ProgramError(Reason.of("weights_unreadable", path=error.filename, why=error.strerror)) from error
     return tensors
