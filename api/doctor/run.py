@@ -246,6 +246,8 @@ class AcceptanceRun:
 
     def _check_devices(self) -> str:
         """Restrict the run to the free devices, so that it leaves other jobs alone."""
+        if mistake := self._inventory.get("mistake"):
+            raise CheckFailed(mistake)
         kind = self._request.device
         devices = self._inventory["devices"]
         self._free = [device for device, obstacle in devices.items() if not obstacle]

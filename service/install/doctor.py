@@ -1,6 +1,7 @@
 """Installation diagnostics for `muster doctor`. Each check reports its result and a remedy."""
 
 import contextlib
+import os
 import secrets
 import socket
 import stat
@@ -28,6 +29,7 @@ from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.findings import Finding, write_finding
+from workers.host.npu_setup import list_npu_warnings
 
 MIN_FREE_DISK_BYTES = 5 << 30
 MAX_HEARTBEAT_AGE_SECONDS = 10.0
@@ -47,6 +49,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield _check_tokens(settings)
     yield from _check_disks(settings)
     yield from _check_isolation(settings)
+    yield from (("npus", None, f"warning: {text}") for text in list_npu_warnings(os.environ))
     if settings.joined:  # the other checks need the control plane's settings
         yield _check_port("ray", *settings.ray_endpoint)
         return

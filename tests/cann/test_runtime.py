@@ -16,6 +16,7 @@ from tests.cann.traces import Event, Trace
 from tests.messages import pattern
 from workers.common.errors import UnfitNode
 from workers.host.devices import wait_for_free_npu
+from workers.host.npu_setup import explain_unusable_npus
 from workers.host.telemetry import parse_npu_smi
 
 # The first test compiles the emulator. A forked child uses none of the threads of pytest.
@@ -27,6 +28,7 @@ INVALID_PARAMETER = 107000
 INVALID_OPERAND = 161002
 UNSUPPORTED = 207000
 OUT_OF_MEMORY = 207001
+NO_DEVICE = 207004
 LOST_HEARTBEAT = 507010
 KERNEL_EXCEPTION = 507015
 SYNC_TIMEOUT = 507046
@@ -206,6 +208,21 @@ def test_injected_faults_hang_a_stream_flip_a_bit_and_lose_the_device(acl):
 def test_a_process_needs_the_device_files(acl):
     (acl.node.home / "emulator/dev/hisi_hdc").unlink()
     assert acl.aclrtSetDevice(0) == DRIVER_ERROR
+
+
+@in_new_process(devices=8, in_container=True)
+def test_muster_objects_to_the_selections_that_lose_an_npu_of_a_container(acl):
+    folder = acl.node.home / "emulator/dev"
+    for number in range(4):
+        (folder / f"davinci{number}").unlink()
+    table = subprocess.check_output(["npu-smi", "info"], text=True)
+    assert [device.health for device in parse_npu_smi(table, [4, 5, 6, 7])] == ["ok"] * 4
+    counts = {"1,3": 2, "0,1,3,4": 3, "0, 1": 1, "4,5": None, "1,0": None, "0-3": None}
+    for visible, expected in counts.items():
+        os.environ["ASCEND_RT_VISIBLE_DEVICES"] = visible
+        count = ctypes.c_uint32()
+        assert (acl.aclrtGetDeviceCount(byref(count)), count.value) == ((0, expected) if expected else (NO_DEVICE, 0))
+        assert (explain_unusable_npus(os.environ, folder) is None) == (expected == len(visible.split(",")))
 
 
 @in_new_process()

@@ -31,6 +31,7 @@ from workers.host.devices import exceeds_idle_memory, find_users, list_device_fi
 from workers.host.environment import environment
 from workers.host.hccl import identify_machine
 from workers.host.interpreters import interpreter
+from workers.host.npu_setup import explain_unusable_npus, list_npu_warnings
 from workers.host.team_server import run_as_team
 from workers.host.telemetry import DeviceUsage, read_npu_firmware, read_usage, resolve_device_ids
 from workers.isolation import leases
@@ -69,6 +70,8 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
     if kind == "npu" and not is_simulated(os.environ):
         found |= {"no_collectives": explain_missing_hccl(), "machine": identify_machine(os.environ)}
         found["firmware"] = read_npu_firmware()
+        found["warnings"] += list_npu_warnings(os.environ)
+        found["mistake"] = explain_unusable_npus(os.environ)
     usage = read_usage(kind)
     return found | {"statuses": msgspec.to_builtins(usage.devices), "devices": find_obstacles(kind, usage, os.environ)}
 

@@ -20,6 +20,7 @@ from api.cli.full.node_options import (
     check_ray_is_reachable,
     export_labels,
     load_labels,
+    show_npu_warnings,
 )
 from api.cli.full.option_groups import ServiceFlags, StorageFlags, expand_groups
 from api.cli.full.starting import measure_log, wait_until_ready
@@ -82,6 +83,7 @@ def up(
     check_isolation(wanted)
     settings = _prepare_home(wanted, s3.options)
     show_isolation(settings)
+    show_npu_warnings()
     if label is not None:
         (folder / LABEL_FILE).write_text(node_labels)
     log_offset = measure_log(settings)
@@ -206,6 +208,8 @@ def serve(
     if runs_ray or "api" in parts:
         check_isolation(settings, runs_ranks=runs_ray and cpus != 0)
         show_isolation(settings)
+    if runs_ray:
+        show_npu_warnings()
     cpu_arguments = [] if cpus is None else ["--cpus", f"{cpus:g}"]
     lifetime.exec_supervisor(home(), "--parts", *parts, *cpu_arguments)
 

@@ -21,6 +21,7 @@ from api.cli.full.node_options import (
     check_ray_is_reachable,
     export_labels,
     load_labels,
+    show_npu_warnings,
 )
 from api.cli.full.option_groups import expand_groups
 from api.cli.full.starting import measure_log, wait_until_node_runs
@@ -107,6 +108,7 @@ def join(
         (settings.home / LABEL_FILE).write_text(labels)
     out.print(sanitize(f"joined {url} (Ray at {settings.ray_address}, logs in {settings.logs})"))
     show_isolation(settings)
+    show_npu_warnings()
     if not configure_only:
         _run_node(settings, is_detached=detach)
 

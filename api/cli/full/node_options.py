@@ -6,9 +6,11 @@ from typing import Annotated
 
 import typer
 
+from api.cli.shell import err
 from service import labels
 from service.proxies import is_local_url
 from service.settings import Settings
+from workers.host.npu_setup import list_npu_warnings
 
 LABEL_FILE = "node.labels"
 """Labels are not in settings.json, which several machines may share."""
@@ -53,3 +55,9 @@ def check_cpus(cpus: float | None) -> None:
         raise ValueError(
             f"--cpus {cpus:g}: must be a non-negative integer; only a job's resources.cpu may be fractional"
         )
+
+
+def show_npu_warnings() -> None:
+    """Print what would keep a node that starts from this shell from using its NPUs as intended."""
+    for text in list_npu_warnings(os.environ):
+        err.print(f"warning: {text}")

@@ -106,6 +106,12 @@ def test_messages_measurements_and_hashes_are_masked_too():
     assert report.render().count("**** at ****") == 12
 
 
+def test_a_mistake_in_the_setup_of_the_npus_fails_the_device_check(doctor):
+    mistake = Reason.of("npu_selection_unordered", value="1,0", numbers="0,1")
+    ended, _ = doctor("operators", time_tasks, inventory=INVENTORY | {"mistake": mistake})
+    assert (ended.code, ended.rows["devices"][1]) == (1, mistake)
+
+
 def test_versions_and_what_a_traceback_needs_are_kept(doctor):
     kept = ["/dev/davinci0", "/usr/local/Ascend/cann", "127.0.0.1:80", "12:30:45", "0000:c1:00.0", "ops::Add", "5 GB/s"]
     tails = ["/site-packages/mindspore/nn/cell.py", "/workers/rank/trainer.py", "/libhccl.so"]
