@@ -25,6 +25,10 @@ Before each micro-batch, the rank also runs 400 calls of `mint.mul` with their g
 per layer is that of one micro-batch, with the layer's share of all other work. Weight sharding and tensor parallelism
 are timed on two ranks, without the polling for the peer. Other programs on the machine inflate these times.
 
+The conformance check's reference process runs at full width, on the recording of an emulated rank with LoRA. Skipped
+kernels leave no values to compare, so every comparison counts as agreeing, as for a correct job. The figures are that
+process's CPU time and peak resident memory, without the further runs that follow a difference.
+
 **The step time and MFU are estimates**, from a replay of one step's traces with the CANN version of the NPU guide. Each
 launch or wait takes the measured host time of the most similar job, plus 0 to 20 µs within CANN. An HCCL call takes
 three times that, plus a quarter for each array. A kernel starts when it is launched and the previous one has ended, and
@@ -45,6 +49,7 @@ from api.finetune.micro_batch import choose_micro_batch
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS
 from api.finetune.report import Report as Preview
 from api.finetune.request import FinetuneRequest, build_spec, read_fields
+from benchmarks.emulated.conformance import report_conformance
 from benchmarks.emulated.counts import COLUMNS, Measurement, count_kernels, measure, report_counts
 from benchmarks.emulated.elasticity import run_kills, run_rescales
 from benchmarks.emulated.host import report_host
@@ -173,6 +178,7 @@ SECTIONS = {
     "tensor": report_tensor_parallelism,
     "layouts": report_layouts,
     "elasticity": report_elasticity,
+    **{f"conformance-{length}": partial(report_conformance, model=QWEN3, length=length) for length in LENGTHS},
 }
 
 
