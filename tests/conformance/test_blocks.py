@@ -2,6 +2,7 @@
 
 import shutil
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -12,6 +13,7 @@ from tests.numerics.finetune import preferences
 from tests.numerics.runs import train
 from workers.common.local_spec import LocalFailed
 from workers.common.messages.reason import kinds_in
+from workers.common.wire.reports import Verdict
 from workers.recipes.finetune import FOLDER as RECIPE
 from workers.tools import tiny_model
 
@@ -22,15 +24,26 @@ from workers.conformance import budget, recorder
 budget.MAX_PASS_BYTES = 0
 recorder.MAX_GRADIENT_BYTES = 1 << 17
 """
+KEEP_VERDICTS = """
+import pathlib
+from workers.conformance.process import VERDICT_FILE
+def replace_and_keep(partial, target, replace=pathlib.Path.replace):
+    if pathlib.Path(target).name == VERDICT_FILE:
+        with open({path!r}, "ab") as file:
+            file.write(partial.read_bytes() + b"\\n")
+    return replace(partial, target)
+pathlib.Path.replace = replace_and_keep
+"""
+"""Keeps each verdict that a stopped reference process would have left."""
 LORA = {"lora": 4, "lora_dropout": 0.1}
 LONG_ROWS = 1536
 """More than the startup comparisons of the fused kernels have."""
 
 
-def copy_with_small_budget(code, folder):
+def copy_with_small_budget(code, folder, more=""):
     copy = shutil.copytree(code, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
     with (copy / "program.py").open("a") as file:
-        file.write(SMALL_BUDGET)
+        file.write(SMALL_BUDGET + more)
     return copy
 
 
@@ -80,8 +93,11 @@ def test_the_recipes_blocks_agree_on_npus(model, params, ranks, fields, tmp_path
 
 
 def test_a_users_blocks_agree_and_the_weights_do_not_change(tmp_path):
-    code = copy_with_small_budget(NOISY, tmp_path)
+    code = copy_with_small_budget(NOISY, tmp_path, KEEP_VERDICTS.format(path=str(tmp_path / "verdicts")))
     checked = train(code, 2, tmp_path / "on", layout={"stages": 2}, recompute="all").result
     [verdict] = checked.conformance
     assert (verdict.outcome, "conformance_passed_blocks" in kinds_in(verdict.reason)) == ("passed", True), verdict.text
+    first = msgspec.json.decode((tmp_path / "verdicts").read_bytes().splitlines()[0], type=Verdict)
+    assert first.outcome == "skipped", first.text
+    assert {"conformance_passed_blocks", "conformance_part_block", "conformance_limits"} <= kinds_in(first.reason)
     assert checked.weights_sha256 == train(code, 1, tmp_path / "off", conformance="off").result.weights_sha256

@@ -1,9 +1,14 @@
-"""The choice between whole passes, single blocks and no check."""
+"""The choice between whole passes, single blocks and no check, and the time limits of the reference process."""
+
+import subprocess
+import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from workers.common.messages.reason import NOTHING, Reason, kinds_in
+from workers.conformance import process
 from workers.conformance.budget import BlockCost, choose_scope, refuse_large_graph
 
 TERA = 1e12
@@ -45,3 +50,18 @@ def test_a_check_that_cannot_fit_is_skipped_with_its_cost(layer_tflop, obstacle,
 def test_a_graph_is_refused_by_its_tokens():
     assert not refuse_large_graph(10**9, [np.zeros((4, 1024), np.float32)])
     assert "conformance_no_blocks" in kinds_in(refuse_large_graph(10**9, [np.zeros((4, 1024), np.int32)]))
+
+
+@pytest.mark.parametrize(
+    ("cpu_seconds", "seconds_left", "device", "expected"),
+    [
+        (601, 60, "npu", Reason.of("conformance_too_slow", seconds=600)),
+        (599, -1, "npu", Reason.of("conformance_timeout", seconds=720)),
+        (599, -1, "cpu", Reason.of("conformance_timeout", seconds=1800)),
+    ],
+)
+def test_a_stopped_reference_names_the_limit_that_it_reached(cpu_seconds, seconds_left, device, expected, monkeypatch):
+    monkeypatch.setattr(process, "_measure_usage", lambda reference: (0, cpu_seconds))
+    monkeypatch.setattr(process, "measure_spare_memory", lambda: 1 << 30)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as run:
+        assert process._watch(run, SimpleNamespace(device=device), time.monotonic() + seconds_left) == expected

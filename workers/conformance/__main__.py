@@ -18,7 +18,7 @@ from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
 from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import VERDICT_FILE, describe_error, end_with_parent, yield_to_ranks
-from workers.conformance.recordings import ReferenceRequest, Unchecked, get_layout, read_recording, skip
+from workers.conformance.recordings import ReferenceRequest, get_layout, read_recording, skip
 from workers.conformance.samples import DataSurvey
 
 
@@ -50,11 +50,11 @@ def write_survey(request: ReferenceRequest, survey: Path, target: Path) -> None:
 
 def compare(request: ReferenceRequest, survey: Path, target: Path) -> None:
     """Run the reference, and keep its latest verdict in `target`."""
-    from workers.conformance.reference.verdicts import list_verdicts
+    from workers.conformance.reference.verdicts import compare_recording
 
     with _skipping_on_errors(request, target):
-        for verdict in list_verdicts(request, msgspec.msgpack.decode(survey.read_bytes(), type=DataSurvey)):
-            _write_verdict(target, verdict)
+        surveyed = msgspec.msgpack.decode(survey.read_bytes(), type=DataSurvey)
+        compare_recording(request, surveyed, lambda verdict: _write_verdict(target, verdict))
 
 
 @contextmanager
@@ -63,8 +63,7 @@ def _skipping_on_errors(request: ReferenceRequest, target: Path) -> Iterator[Non
     try:
         yield
     except Exception as error:  # noqa: BLE001 - user code may raise anything
-        why = Reason.from_error(error) if isinstance(error, Unchecked) else describe_error(error, request.work)
-        _write_verdict(target, skip(get_layout(request.recording), why))
+        _write_verdict(target, skip(get_layout(request.recording), describe_error(error, request.work)))
 
 
 def _write_verdict(target: Path, verdict: Verdict) -> None:

@@ -20,16 +20,16 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
-from workers.conformance.recordings import RankRecording, ReferenceRequest, get_layout, make_verdict, skip
+from workers.conformance.recordings import RankRecording, ReferenceRequest, Unchecked, get_layout, make_verdict, skip
 from workers.memory.system import read_available_memory, read_counters, read_node_memory
 
 VERDICT_FILE = "verdict.json"
 RESERVE = 0.1
 """The fraction of the node's memory that must stay available."""
-MAX_CPU_SECONDS = 480
-"""Twice the time that budget.py plans for."""
+MAX_CPU_SECONDS = 600
+"""Enough for the budget of budget.py at 20 GFLOPS."""
 MAX_SECONDS = 1800
-MAX_ACCELERATOR_SECONDS = 540
+MAX_ACCELERATOR_SECONDS = 720
 """The timeouts for all reference processes of one recording. A job that has ended holds its devices meanwhile."""
 PR_SET_PDEATHSIG = 1
 NICENESS = 5
@@ -60,7 +60,9 @@ def end_with_parent() -> None:
 
 
 def describe_error(error: Exception, work: Work) -> Reason:
-    """Log an error of the program in the reference process, and return it as the reason for skipping a comparison."""
+    """Return an error in the reference process as the reason for skipping a comparison. Log one of the program."""
+    if isinstance(error, Unchecked):
+        return Reason.from_error(error)
     log_error(error, work.code)
     # Hosts mask secrets in logs, but verdicts are stored as they are.
     text = "" if work.secrets else summarize(str(error)).partition("\n")[0][:300]
@@ -94,7 +96,7 @@ def _compare(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
         return skip(layout, Reason(*skip_reason))
     spare = measure_spare_memory()
-    deadline = time.monotonic() + (MAX_SECONDS if work.device == "cpu" else MAX_ACCELERATOR_SECONDS)
+    deadline = time.monotonic() + _select_timeout(work)
     if len({part.selection is None for part in parts}) > 1:
         return skip(layout, Reason.of("conformance_no_evidence"))
     if (selection := parts[0].selection) is not None:
@@ -131,19 +133,23 @@ def _combine(pynative: Verdict, graph: Verdict, *, is_default: bool) -> Verdict:
     return make_verdict(graph.layout, "skipped", text)
 
 
+def _select_timeout(work: Work) -> int:
+    return MAX_SECONDS if work.device == "cpu" else MAX_ACCELERATOR_SECONDS
+
+
 def _count_bytes(shapes: list[tuple[int, ...]]) -> int:
     return 4 * sum(math.prod(shape) for shape in shapes)
 
 
 def _run_reference(request: ReferenceRequest, deadline: float) -> Verdict:
-    """Run a reference process. One that is stopped leaves its verdict on the passes that it has compared."""
+    """Run a reference process. One that is stopped leaves its verdict on what it has compared."""
     environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance"]
     with tempfile.TemporaryDirectory(prefix="conformance-", dir=".") as name, tempfile.TemporaryFile(dir=name) as log:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
             with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
                 pipe.write(encode(request))
-            why = _watch(run, deadline)
+            why = _watch(run, request.work, deadline)
             run.kill()
         verdict = skip(get_layout(request.recording), why)
         path = Path(name, VERDICT_FILE)
@@ -156,7 +162,7 @@ def _run_reference(request: ReferenceRequest, deadline: float) -> Verdict:
     return verdict
 
 
-def _watch(run: "subprocess.Popen[bytes]", deadline: float) -> Reason:
+def _watch(run: "subprocess.Popen[bytes]", work: Work, deadline: float) -> Reason:
     """Wait until the process ends or exceeds a limit, and return what happened."""
     process = psutil.Process(run.pid)
     limit = measure_spare_memory()
@@ -164,8 +170,10 @@ def _watch(run: "subprocess.Popen[bytes]", deadline: float) -> Reason:
         used, seconds = _measure_usage(process)
         if used > limit or not measure_spare_memory():
             return NO_MEMORY
-        if seconds > MAX_CPU_SECONDS or time.monotonic() > deadline:
+        if seconds > MAX_CPU_SECONDS:
             return Reason.of("conformance_too_slow", seconds=MAX_CPU_SECONDS)
+        if time.monotonic() > deadline:
+            return Reason.of("conformance_timeout", seconds=_select_timeout(work))
         time.sleep(POLL_SECONDS)
     return NO_MEMORY if run.returncode == -signal.SIGKILL else Reason.of("conformance_crashed", code=run.returncode)
 

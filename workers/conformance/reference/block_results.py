@@ -4,23 +4,38 @@ import time
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import NoReturn
 
 import numpy as np
 
 from workers.common.messages.reason import Reason
+from workers.conformance.process import MAX_CPU_SECONDS
 from workers.conformance.recordings import Unchecked
-from workers.conformance.reference.findings import FP32, PERTURBATIONS, Tolerance, describe_tensor, norm, perturb
-from workers.conformance.reference.passes import Change
+from workers.conformance.reference.findings import (
+    FP32,
+    Change,
+    Tolerance,
+    describe_tensor,
+    norm,
+    perturb,
+)
 from workers.numerics.state import Array
 
 TOLERANCE_SHARE = 1 / 4
 """Of the tolerance for a whole pass, in which the errors of many blocks add up."""
 SPREAD_FACTOR = 3
 """A block's results move further under a perturbation than under rounding, which is smaller on average."""
-TRIAL_SECONDS = 420
+TRIAL_SECONDS = MAX_CPU_SECONDS - 60
 """No perturbed run is begun that would end after this much CPU time of the process."""
+JUMP_SCALE = 8
+"""Rounding may cross a threshold, as in a token's choice of experts. Only a larger perturbation surely crosses it."""
+JUMP_SEEDS = 1, 2
+JUMP_FACTOR = 1.25
+"""Covers the error of a sketch's norm."""
 CHUNK_ELEMENTS = 1 << 22
 Results = Mapping[Hashable, Array]
+Excess = Mapping[Hashable, float]
+"""By how much the error of each suspect result exceeds the tolerance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +58,30 @@ class Difference(BaseException):
         self.reason = reason
 
 
+@dataclass(frozen=True, slots=True)
+class PerturbedRuns:
+    """Repeats a computation that gave the results `plain` in `seconds` of CPU time."""
+
+    compute: Callable[[Change | None], Results]
+    plain: Results
+    seconds: float
+    perturbation: float
+
+    def has_time(self, count: int) -> bool:
+        """Return whether this many runs would end before TRIAL_SECONDS."""
+        return time.process_time() + count * self.seconds < TRIAL_SECONDS
+
+    def measure_shifts(self, seed: int, scale: float) -> Results:
+        """Return how a multiple of the perturbation moves each result."""
+        results = self.compute(partial(_perturb_in_chunks, seed, scale * self.perturbation))
+        return {key: values - self.plain[key] for key, values in results.items()}
+
+    def measure_jumps(self, seed: int) -> Results:
+        """Return the sum of the shifts under two large, opposite perturbations. Smooth changes cancel in it."""
+        ahead, behind = (self.measure_shifts(seed, sign * JUMP_SCALE) for sign in (1, -1))
+        return {key: values + behind[key] for key, values in ahead.items()}
+
+
 def compare_results(
     job: Mapping[Hashable, JobResult],
     compute: Callable[[Change | None], Results],
@@ -50,7 +89,7 @@ def compare_results(
 ) -> None:
     """Raise Difference if results differ by more than perturbations of the size of rounding errors explain.
 
-    Raises Unchecked if they are not finite, or if there is no time for a perturbed run.
+    Raises Unchecked if they are not finite, if a jump may explain the difference, or if no time is left to test that.
     """
     began = time.process_time()
     plain = compute(None)
@@ -58,18 +97,33 @@ def compare_results(
     tolerance = get_tolerance()  # the run shows whether the program itself computes in 16 bits
     allowed = _compute_allowed_errors(job, plain, tolerance)
     errors = {key: norm(job[key].values - plain[key]) for key in allowed}
-    suspects = [key for key in allowed if not errors[key] <= allowed[key]]
-    for number, (seed, sign) in enumerate(PERTURBATIONS):
-        has_time = time.process_time() + seconds < TRIAL_SECONDS
-        if suspects and not has_time and number == 0:
-            raise Unchecked(Reason.of("conformance_limits"))
-        if not (suspects and has_time):
+    excess: Excess = {key: errors[key] - limit for key, limit in allowed.items() if not errors[key] <= limit}
+    runs = PerturbedRuns(compute, plain, seconds, tolerance.perturbation)
+    for sign in (1, -1):
+        if excess and runs.has_time(1):
+            excess = _keep_unexplained(excess, runs.measure_shifts(0, sign), SPREAD_FACTOR)
+    if excess:
+        _raise_difference(excess, runs, lambda key: describe_tensor(job[key].what, job[key].values, plain[key]))
+
+
+def _raise_difference(excess: Excess, runs: PerturbedRuns, describe: Callable[[Hashable], Reason]) -> NoReturn:
+    """Raise Difference, or Unchecked if jumps may explain all of the `excess`."""
+    first = describe(next(iter(excess)))
+    if not runs.has_time(2):
+        raise Unchecked(Reason.of("conformance_block_unresolved", difference=first))
+    for seed in JUMP_SEEDS:
+        excess = _keep_unexplained(excess, runs.measure_jumps(seed), JUMP_FACTOR)
+        if not excess:
+            raise Unchecked(Reason.of("conformance_block_jump", difference=first))
+        if not runs.has_time(2):
             break
-        trial = compute(partial(_perturb_in_chunks, seed, sign * tolerance.perturbation))
-        spread = {key: np.nan_to_num(norm(trial[key] - plain[key]), nan=np.inf) for key in suspects}
-        suspects = [key for key in suspects if not errors[key] <= allowed[key] + SPREAD_FACTOR * spread[key]]
-    if suspects:
-        raise Difference(describe_tensor(job[suspects[0]].what, job[suspects[0]].values, plain[suspects[0]]))
+    raise Difference(describe(next(iter(excess))))
+
+
+def _keep_unexplained(excess: Excess, shifts: Results, factor: float) -> Excess:
+    """Return the results whose excess is more than `factor` times their shift."""
+    limits = {key: factor * np.nan_to_num(norm(shifts[key]), nan=np.inf) for key in excess}
+    return {key: error for key, error in excess.items() if not error <= limits[key]}
 
 
 def _compute_allowed_errors(

@@ -18,6 +18,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.device.arrays import is_floating
+from workers.conformance.process import describe_error
 from workers.conformance.recordings import (
     BlockGradient,
     BlockRecord,
@@ -30,10 +31,10 @@ from workers.conformance.recordings import (
 )
 from workers.conformance.reference.batches import Names
 from workers.conformance.reference.block_results import Difference, JobResult, Results, compare_results
-from workers.conformance.reference.findings import Tolerance, select_tolerance
+from workers.conformance.reference.findings import Change, Tolerance, select_tolerance
 from workers.conformance.reference.heads import ChangeLogits, PlainHead
 from workers.conformance.reference.loss import bind_network, weigh_loss
-from workers.conformance.reference.passes import Change, JobPass, ReferenceRunner
+from workers.conformance.reference.passes import JobPass, ReferenceRunner
 from workers.conformance.samples import unpack_columns
 from workers.numerics.state import Array
 
@@ -64,10 +65,12 @@ class BlockComparison:
         self.pass_cost = Reason(*selection.pass_cost)
         self.agreeing: list[str] = []
         self.heads: list[HeadRecord] = []
-        self.omitted: dict[str, Exception] = {}
+        self.omitted: dict[str, Reason] = {}
+        self._on_progress: Callable[[], None] = lambda: None
 
-    def run(self, names: Names) -> Reason | None:
-        """Run the code between the blocks, and return the first difference."""
+    def run(self, names: Names, on_progress: Callable[[], None]) -> Reason | None:
+        """Run the code between the blocks, and return the first difference. `on_progress` follows each chosen block."""
+        self._on_progress = on_progress
         try:
             with patch.object(nn.Cell, "__call__", _as_method(partial(self._dispatch, nn.Cell.__call__))):
                 self._run_network(names)
@@ -76,9 +79,13 @@ class BlockComparison:
             return difference.reason
         except Exception as error:  # noqa: BLE001 - user code may raise anything, especially on NaNs
             cause = error
-        done = {*self.agreeing, *self.omitted}
-        self.omitted |= {path: cause for path in self._selection.parameters if path not in done}
+        if pending := self.list_pending():
+            self.omitted |= dict.fromkeys(pending, describe_error(cause, self._work))
         return None
+
+    def list_pending(self) -> list[str]:
+        """Return the chosen blocks whose comparison has not ended."""
+        return [path for path in self._selection.parameters if path not in (*self.agreeing, *self.omitted)]
 
     def _join(self, parts: Sequence[RankRecording]) -> None:
         """Collect the calls of all pipeline stages, and the gradients of all tensor-parallel partitions."""
@@ -126,14 +133,15 @@ class BlockComparison:
 
     def _call_block(self, path: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         record, read = self._calls[path].popleft()
-        if record.arguments is not None and path not in (*self.agreeing, *self.omitted):
+        if record.arguments is not None and path in self.list_pending():
             try:
                 self._compare_block(record, read, function, (args, kwargs))
                 self.agreeing.append(path)
             except Difference as difference:
                 raise Difference(Reason.of("conformance_in_block", name=path, difference=difference.reason)) from None
             except Exception as error:  # noqa: BLE001 - user code may raise anything
-                self.omitted[path] = error
+                self.omitted[path] = describe_error(error, self._work)
+            self._on_progress()
         types = ((item.shape, self._select_type(item.dtype)) for item in record.outputs)
         blanks = [np.full(shape, np.nan if is_floating(dtype) else 0, dtype) for shape, dtype in types]
         return _build(record.result, [*map(ms.from_numpy, blanks)])
@@ -194,9 +202,8 @@ class BlockComparison:
         self._runner.load_weights(self._job, change)
         inputs = [read(item.values) for item in record.inputs]
         head_outputs = [read(head.outputs) for head in record.heads]
-        if (
-            change is not None and not self._selection.parameters[record.block]
-        ):  # otherwise the weights stand for all rounding
+        has_weights = bool(self._selection.parameters[record.block])  # their perturbation stands for all rounding
+        if change is not None and not has_weights:
             for number, array in enumerate(inputs, 1):
                 change(-number, array)
         tensors: dict[Hashable, Tensor] = {("input", at): ms.from_numpy(array) for at, array in enumerate(inputs)}

@@ -8,9 +8,16 @@ from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.protocol import Work
 from workers.conformance.recordings import EvaluationRecord, Unchecked
 from workers.conformance.reference.batches import Names
-from workers.conformance.reference.findings import PERTURBATIONS, SPREAD_FACTOR, Finding, perturb, select_tolerance
+from workers.conformance.reference.findings import (
+    PERTURBATIONS,
+    SPREAD_FACTOR,
+    Change,
+    Finding,
+    perturb,
+    select_tolerance,
+)
 from workers.conformance.reference.modes import evaluating
-from workers.conformance.reference.passes import BUFFER_KINDS, Change, JobPass, ReferenceRunner
+from workers.conformance.reference.passes import BUFFER_KINDS, JobPass, ReferenceRunner
 from workers.conformance.samples import unpack_columns
 from workers.numerics.state import Array
 from workers.program import Evaluation

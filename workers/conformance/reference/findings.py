@@ -1,5 +1,6 @@
 """The result of a comparison, and the tolerances and helpers that all comparisons share."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -7,6 +8,9 @@ import numpy as np
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.numerics.state import Array
+
+Change = Callable[[int, Array], None]
+"""Modifies a parameter's values in place. Sample columns have negative indices."""
 
 
 @dataclass(frozen=True, slots=True)

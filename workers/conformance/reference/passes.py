@@ -1,6 +1,6 @@
 """Rerun of recorded passes: joins the ranks' records, and computes the same quantities in plain MindSpore."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,6 +21,7 @@ from workers.conformance.recordings import (
     sketch,
 )
 from workers.conformance.reference.batches import Names
+from workers.conformance.reference.findings import Change
 from workers.conformance.reference.network import PlainNetwork
 from workers.conformance.samples import DataSurvey, unpack_columns
 from workers.numerics.state import Array
@@ -31,8 +32,6 @@ Values = dict[Quantity, Array]
 LOSS = ("loss", -1)
 WEIGHT = ("weight", -1)
 BUFFER_KINDS = "mean", "sum", "max"
-Change = Callable[[int, Array], None]
-"""Modifies a parameter's values in place. Sample columns have negative indices."""
 
 
 @dataclass(frozen=True, slots=True)

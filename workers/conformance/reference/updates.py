@@ -34,6 +34,7 @@ from workers.conformance.reference.findings import (
     FP32,
     PERTURBATIONS,
     SPREAD_FACTOR,
+    Change,
     Finding,
     describe_tensor,
     norm,
@@ -41,7 +42,7 @@ from workers.conformance.reference.findings import (
     select_tolerance,
 )
 from workers.conformance.reference.network import Compiled
-from workers.conformance.reference.passes import Change, JobPass, ReferenceRunner, cut_piece
+from workers.conformance.reference.passes import JobPass, ReferenceRunner, cut_piece
 from workers.numerics.state import Array
 
 Semantics = Literal["pynative", "in_place", "graph"]

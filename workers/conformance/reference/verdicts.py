@@ -44,16 +44,18 @@ Part = tuple[Reason, Callable[[], Finding]]
 """What a comparison is about, and the function that makes it."""
 
 
-def list_verdicts(request: ReferenceRequest, survey: DataSurvey) -> Iterator[Verdict]:
-    """Yield a verdict after each comparison; the last one is final. Raises whatever `build` or a dataset raises."""
-    return Check(request, survey).list_verdicts()
+def compare_recording(request: ReferenceRequest, survey: DataSurvey, publish: Callable[[Verdict], None]) -> None:
+    """Publish a verdict after each comparison; the last one is final. Raises whatever `build` or a dataset raises."""
+    for verdict in Check(request, survey, publish).list_verdicts():
+        publish(verdict)
 
 
 class Check:
-    """The comparisons of one recording."""
+    """The comparisons of one recording. Blocks run within the user's code, so their verdicts go to `publish`."""
 
-    def __init__(self, request: ReferenceRequest, survey: DataSurvey) -> None:
+    def __init__(self, request: ReferenceRequest, survey: DataSurvey, publish: Callable[[Verdict], None]) -> None:
         self._request = request
+        self._publish = publish
         self._survey = survey
         self._layout = get_layout(request.recording)
         self._storage = open_job_storage(request.work.storage)
@@ -69,7 +71,7 @@ class Check:
         self._runner: ReferenceRunner | None = None
 
     def list_verdicts(self) -> Iterator[Verdict]:
-        """See the module's function. The data is compared even if the network cannot run here."""
+        """Yield the verdict so far. The data is compared even if the network cannot run here."""
         if difference := self._compare_batches():
             yield make_verdict(self._layout, "failed", difference)
             return
@@ -77,7 +79,7 @@ class Check:
             for verdict in self._compare_passes():
                 yield verdict
         except Exception as error:  # noqa: BLE001 - user code may raise anything
-            verdict = skip(self._layout, self._explain(error))
+            verdict = skip(self._layout, describe_error(error, self._request.work))
             self._runner = None
         if verdict.outcome != "failed":
             yield from self._compare_parts(verdict, self._list_parts())
@@ -126,24 +128,29 @@ class Check:
         yield from _compare_passes(request, runner, self._passes)
 
     def _compare_blocks(self, runner: ReferenceRunner) -> Verdict:
-        """Return the verdict on single blocks. It is `passed` only if all chosen ones were compared."""
         job = self._passes[-1]  # the gradients of earlier ones have overflowed
-        place = {"step": job.step + 1, "micro_batch": job.micro_batch + 1}
         runner.network.shrink_other_weights()
         runner.network.create_optimizer()
         runner.hold(())
         blocks = BlockComparison(runner, job, self._parts, self._request.work)
-        if difference := blocks.run(self._names[0]):
-            return make_verdict(self._layout, "failed", Reason.of("conformance_difference", what=[difference], **place))
+        difference = blocks.run(self._names[0], lambda: self._publish(self._describe_blocks(blocks, job)))
+        if difference is None:
+            return self._describe_blocks(blocks, job)
+        text = Reason.of("conformance_difference", what=[difference], **_locate_pass(job))
+        return make_verdict(self._layout, "failed", text)
+
+    def _describe_blocks(self, blocks: BlockComparison, job: JobPass) -> Verdict:
+        """Return the verdict on the blocks so far. It is `passed` only if all chosen ones were compared."""
+        place = _locate_pass(job)
+        omitted = blocks.omitted | dict.fromkeys(blocks.list_pending(), Reason.of("conformance_limits"))
         notes = [Reason.of("conformance_head_agrees", count=len(x.tokens), total=x.token_count) for x in blocks.heads]
         if blocks.agreeing:
             shape = str(self._survey.batches[job.step, job.micro_batch].columns[0].shape)
             extent = {"count": len(blocks.agreeing), "total": blocks.call_count, "shape": shape, "layout": self._layout}
             notes.insert(0, Reason.of("conformance_passed_blocks", names=abridge(blocks.agreeing), **extent, **place))
-        for name, error in blocks.omitted.items():
-            notes.append(_note_omission(Reason.of("conformance_part_block", name=name), self._explain(error)))
+        notes += [_note_omission(Reason.of("conformance_part_block", name=name), why) for name, why in omitted.items()]
         notes.append(_note_omission(Reason.of("conformance_part_passes"), blocks.pass_cost))
-        return make_verdict(self._layout, "skipped" if blocks.omitted else "passed", Reason.all(notes))
+        return make_verdict(self._layout, "skipped" if omitted else "passed", Reason.all(notes))
 
     def _list_parts(self) -> list[Part]:
         parts: list[Part] = []
@@ -165,7 +172,7 @@ class Check:
             try:
                 finding = compare()
             except Exception as error:  # noqa: BLE001 - user code may raise anything
-                finding = Finding(note=_note_omission(what, self._explain(error)))
+                finding = Finding(note=_note_omission(what, describe_error(error, self._request.work)))
             if finding.difference is not None:
                 yield make_verdict(self._layout, "failed", finding.difference)
                 return
@@ -195,8 +202,9 @@ class Check:
         drops_remainder = self._program.drop_remainder
         return compare_epochs(self._request.work, self._sources, self._survey, drops_remainder=drops_remainder)
 
-    def _explain(self, error: Exception) -> Reason:
-        return Reason.from_error(error) if isinstance(error, Unchecked) else describe_error(error, self._request.work)
+
+def _locate_pass(job: JobPass) -> dict[str, int]:
+    return {"step": job.step + 1, "micro_batch": job.micro_batch + 1}
 
 
 def _note_omission(what: Reason, why: Reason) -> Reason:
