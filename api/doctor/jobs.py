@@ -45,6 +45,8 @@ def has_code(parts: object, codes: Collection[str]) -> bool:
 
 def _name_program(code: Path, fields: Json) -> str:
     """Return the settings of a job that determine its weights."""
+    if script := fields.get("script"):  # it has its own training loop and all-reduce
+        return " ".join(script)
     precision = fields.get("precision", {}).get("compute", "fp32")
     length = fields.get("params", {}).get("length")
     return f"{code.name}, {fields.get('execution', 'graph')}, {precision}" + (f", {length} tokens" if length else "")

@@ -112,6 +112,8 @@ def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, se
     assert [code for code in measured if not any(re.match(f"{pattern(code)}<br>", label) for label in labels)] == []
     tuned = [row for row in ended.read_table("Hashes") if row[1].startswith("finetune")]
     assert [(row[2].split()[0], row[3]) for row in tuned] == [("ranks=1", tuned[0][3]), ("ranks=2", tuned[0][3])]
+    hashes = {(row[0], row[3]) for row in ended.read_table("Hashes")}
+    assert len(hashes) == len(dict(hashes)), "each program has one hash"
     assert str(tmp_path) not in ended.report
 
 

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
-from api.doctor import run, speed
+from api.doctor import jobs, run, speed
 from api.doctor.errors import CheckFailed
 from api.doctor.processes import run_module
 from api.doctor.report import Measurement, Report, Result
@@ -165,6 +165,11 @@ def test_the_recipe_runs_at_each_length_and_must_have_one_hash_on_all_devices(tm
         checks.check_recipe(SimpleNamespace(device_count=devices, launch=launch))
     assert launched == runs
     assert {each.format_values()[0] for each in report.measurements} == {"33.3 %", "0.0762 ms"}
+
+
+def test_the_script_is_not_listed_among_the_jobs_that_must_have_one_hash():
+    names = [jobs._name_program(jobs.WORKLOAD, fields) for fields in ({}, {"script": ["script.py"]})]
+    assert names == ["workload, graph, fp32", "script.py"]
 
 
 def test_the_all_to_all_is_compared_with_the_links_that_it_can_use(monkeypatch):
