@@ -73,6 +73,10 @@ class HcclChecks:
             except CheckFailed as error:
                 error.log = error.log or (self._job.trial.collect_evidence() if self._job else "")
                 raise
+            except KeyboardInterrupt as error:
+                if self._job:
+                    self._job.trial.attach_evidence(error)
+                raise
             except CheckSkipped:
                 on_failure.pop_all()
                 raise

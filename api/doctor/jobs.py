@@ -127,6 +127,11 @@ class Trial:
         failure = self.client.job(self.id)["failure"]
         return "\n".join([*events[-EVENTS:], *lines, failure["traceback"] if failure else ""])
 
+    def attach_evidence(self, interrupt: KeyboardInterrupt) -> None:
+        """Add the job's evidence as a note, which shows in the report where the job hung."""
+        with contextlib.suppress(MusterError, NotReachable):
+            interrupt.add_note(self.collect_evidence())
+
     def cancel(self) -> None:
         """Cancel the job unless it has ended, and wait until it has released its devices."""
         self._hold.unlink(missing_ok=True)
@@ -172,8 +177,7 @@ class Launcher:
             error.log = trial.collect_evidence()
             raise
         except KeyboardInterrupt as error:
-            with contextlib.suppress(MusterError, NotReachable):
-                error.add_note(trial.collect_evidence())
+            trial.attach_evidence(error)
             raise
         finally:
             if not isinstance(sys.exception(), KeyboardInterrupt):  # the service is about to stop

@@ -1,16 +1,20 @@
 """The rules of the HCCL checks, their placement across nodes, and what they record."""
 
 import dataclasses
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from api.doctor import hccl_rules as rules
 from api.doctor.errors import CheckError, CheckFailed, CheckSkipped
-from api.doctor.hccl import CHECKS, HcclFindings
+from api.doctor.hccl import CHECKS, HcclChecks, HcclFindings, Target
 from api.doctor.hccl_records import Recorder
+from api.doctor.jobs import Launcher, Trial
 from api.doctor.nodes import choose_target
 from api.doctor.report import Report, Result
+from api.doctor.runner import CheckRunner
 from workers.common.messages.reason import MESSAGES, Reason, kind_of
 from workers.common.storage.hccl_records import read_records
 from workers.common.wire.hccl import HcclStatus, decide_hccl
@@ -93,6 +97,18 @@ def test_the_first_differing_step_names_its_layout():
     assert "ranks=2; ranks=2 tensor=2" in rules.compare_weights(steps, dict.fromkeys((1, 2, 3), "a"))
     with pytest.raises(CheckFailed, match=r"step 2 \(ranks=2 tensor=2"):
         rules.compare_weights(steps, {1: "a", 2: "b", 3: "b"})
+
+
+def test_an_interrupted_check_has_the_jobs_log(tmp_path, monkeypatch):
+    monkeypatch.setattr(Trial, "wait_for", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(Trial, "collect_evidence", lambda self: "a rank's last line")
+    monkeypatch.setattr(Trial, "cancel", Mock())
+    launcher = Launcher(Mock(submit=lambda *_: {"id": "job"}), "npu", 2, "", tmp_path)
+    checks = HcclChecks(launcher, Target(2), ["hccl_start"], HcclFindings())
+    runner = CheckRunner(Report("npu"), lambda result: None)
+    with pytest.raises(KeyboardInterrupt):
+        runner.run("hccl_start", partial(checks.run, "hccl_start"))
+    assert runner.report.results[0].log.strip() == "a rank's last line"
 
 
 def record(home, results, findings=FINDINGS):
