@@ -32,6 +32,7 @@ def warn(tmp_path):
         *(({VISIBLE: value}, [("npu_selection_malformed", "0,1,2,3")]) for value in ("0-3", "0, 1", "0，1", "all")),
         *(({VISIBLE: value}, [("npu_selection_unordered", "0,2")]) for value in ("2,0", "0,0,2")),
         ({VISIBLE: "5,7"}, [("npu_selection_physical", "1,2")]),
+        ({VISIBLE: "4"}, [("npu_selection_physical", "0")]),
         ({VISIBLE: "8"}, [("npu_selection_physical", "0,1,2,3")]),
         ({"ASCEND_VISIBLE_DEVICES": "10,7,5,4"}, []),
         ({"ASCEND_VISIBLE_DEVICES": "7,4"}, [("npu_selection_ignored", "0,2")]),
