@@ -169,6 +169,7 @@ def report_elasticity(report: Report) -> None:
 
 SECTIONS = {
     "host": report_host,
+    **{f"conformance-{length}": partial(report_conformance, model=QWEN3, length=length) for length in LENGTHS},
     "checkpoint": report_checkpoint,
     **{f"dense-{length}": partial(report_dense_model, length=length) for length in LENGTHS},
     "chats": report_chats,
@@ -178,8 +179,8 @@ SECTIONS = {
     "tensor": report_tensor_parallelism,
     "layouts": report_layouts,
     "elasticity": report_elasticity,
-    **{f"conformance-{length}": partial(report_conformance, model=QWEN3, length=length) for length in LENGTHS},
 }
+"""Only `host` and the conformance check measure times, so the others do not need an idle machine."""
 
 
 def main() -> int:

@@ -11,7 +11,7 @@ from benchmarks.emulated.estimate import count_host_launches
 from benchmarks.emulated.models import QWEN3
 from benchmarks.emulated.training import LORA_RANK, MICRO_BATCHES, Run, train
 from benchmarks.report import Report
-from service.planning.assumptions import LAYER_LAUNCH_SECONDS
+from service.planning.assumptions import LAYER_LAUNCH_SECONDS, TENSOR_LAUNCH_FACTOR
 from tests.cann.traces import Trace
 from workers.common.spec.model import JobFields
 
@@ -102,7 +102,7 @@ def _time_step(run: Run, intervals: list[Interval]) -> tuple[float, float, float
 
 
 def report_host(report: Report) -> None:
-    """Judge the workloads of one rank, and the planner's launch time."""
+    """Judge the workloads of one rank, and the planner's launch times. Also time the other sections' workloads."""
     for workload in (Workload(is_full, recomputes) for is_full in (False, True) for recomputes in (False, True)):
         found = measure_host(workload)
         times = f"{1e6 * found.launch_seconds:.0f} and {1e6 * found.bare_seconds:.0f} µs"
@@ -111,6 +111,14 @@ def report_host(report: Report) -> None:
             f"{found.ratio:.2f}; {times}, and {1e3 * found.layer_seconds:.1f} ms per layer",
             found.ratio <= MAX_RATIO,
         )
-    factor = LAYER_LAUNCH_SECONDS / measure_host(Workload(is_full=True, recomputes=True)).layer_seconds
-    text = f"the planner's host time per layer within a factor of {MAX_PLANNER_FACTOR} of the measured one"
-    report.goal(text, factor, 1 / MAX_PLANNER_FACTOR <= factor <= MAX_PLANNER_FACTOR)
+    measure_host(Workload(is_full=True, sharding="weights"))
+    layer_seconds = measure_host(Workload(is_full=True, recomputes=True)).layer_seconds
+    tensor_factor = measure_host(Workload(sharding="tensor")).layer_seconds / measure_host(Workload()).layer_seconds
+    _report_assumption(report, "host time per layer, in ms,", 1e3 * LAYER_LAUNCH_SECONDS, 1e3 * layer_seconds)
+    _report_assumption(report, "factor for tensor parallelism", TENSOR_LAUNCH_FACTOR, tensor_factor)
+
+
+def _report_assumption(report: Report, name: str, assumed: float, measured: float) -> None:
+    text = f"the planner's {name} within a factor of {MAX_PLANNER_FACTOR} of the measured one"
+    is_met = 1 / MAX_PLANNER_FACTOR <= assumed / measured <= MAX_PLANNER_FACTOR
+    report.goal(text, f"{assumed:.3g} and {measured:.3g}", is_met)

@@ -18,7 +18,7 @@ LAUNCH_SECONDS: Final = 20e-6, 40e-6
 """The host's time for one launch of a bare operator, or for one wait."""
 CANN_LAUNCH_SECONDS: Final = 0.0, 20e-6
 """What CANN's tiling and launch add to the host's time that the emulator shows. Another thread may hide all of it."""
-LAYER_LAUNCH_SECONDS: Final = 12e-3
+LAYER_LAUNCH_SECONDS: Final = 20e-3
 """The host's time for a layer of the recipe and one micro-batch, with recomputation. `benchmarks.npu` checks it."""
 TENSOR_LAUNCH_FACTOR: Final = 1.8
-"""By which tensor parallelism multiplies that time, on the emulator."""
+"""By which tensor parallelism multiplies that time, on the emulator. `benchmarks.npu` checks it too."""
