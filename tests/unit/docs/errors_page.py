@@ -171,6 +171,7 @@ NESTED = {
     "conformance_part_skipped.why": (
         "conformance_(limits|model_parallel|random|evaluation_overflow|update_too_large|no_update|partial_state)"
         " conformance_(other_trained|gradient_not_finite|pass_cost|needs_passes|other_calls|block_not_finite)"
+        " conformance_block_(jump|unresolved)"
     ),
     "conformance_mismatch.remedy": "conformance_remedy_.*",
     "conformance_difference.what": "conformance_(loss|tensor|in_block)",
