@@ -29,7 +29,7 @@ from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.findings import Finding, write_finding
-from workers.host.npu_setup import list_npu_warnings
+from workers.tools.npu_setup import list_npu_warnings
 
 MIN_FREE_DISK_BYTES = 5 << 30
 MAX_HEARTBEAT_AGE_SECONDS = 10.0

@@ -16,8 +16,8 @@ from tests.cann.traces import Event, Trace
 from tests.messages import pattern
 from workers.common.errors import UnfitNode
 from workers.host.devices import wait_for_free_npu
-from workers.host.npu_setup import explain_unusable_npus
 from workers.host.telemetry import parse_npu_smi
+from workers.tools.npu_setup import explain_unusable_npus
 
 # The first test compiles the emulator. A forked child uses none of the threads of pytest.
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]

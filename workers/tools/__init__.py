@@ -1,1 +1,1 @@
-"""Diagnostic tools: the device self-test and the dump of compiled graphs."""
+"""Diagnostic tools: the device self-test, the check of an Ascend node's setup, and the dump of compiled graphs."""

@@ -31,12 +31,12 @@ from workers.host.devices import exceeds_idle_memory, find_users, list_device_fi
 from workers.host.environment import environment
 from workers.host.hccl import identify_machine
 from workers.host.interpreters import interpreter
-from workers.host.npu_setup import explain_unusable_npus, list_npu_warnings
 from workers.host.team_server import run_as_team
 from workers.host.telemetry import DeviceUsage, read_npu_firmware, read_usage, resolve_device_ids
 from workers.isolation import leases
 from workers.isolation.config import NodeIsolation, read_node_isolation
 from workers.isolation.drivers import explain_refused_npu
+from workers.tools.npu_setup import explain_unusable_npus, list_npu_warnings
 
 ACCESS = "access"
 """The name of the finding about a device file."""

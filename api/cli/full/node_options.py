@@ -10,7 +10,7 @@ from api.cli.shell import err
 from service import labels
 from service.proxies import is_local_url
 from service.settings import Settings
-from workers.host.npu_setup import list_npu_warnings
+from workers.tools.npu_setup import list_npu_warnings
 
 LABEL_FILE = "node.labels"
 """Labels are not in settings.json, which several machines may share."""

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from workers.common.messages.reason import kind_of, parts_of
-from workers.host.npu_setup import list_npu_warnings
+from workers.tools.npu_setup import list_npu_warnings
 
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 
