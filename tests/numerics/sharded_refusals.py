@@ -15,7 +15,7 @@ from workers.numerics.mesh import Mesh
 from workers.rank.preparation.blocks import BlockPartitioner
 
 CODE = Path(__file__).parents[1] / "programs" / "sharded"
-SILENT = SimpleNamespace(start=lambda sends, receives: SimpleNamespace(wait=lambda: None))
+SILENT = SimpleNamespace(start=lambda sends, receives, max_arrays: SimpleNamespace(wait=lambda: None))
 
 
 def find_refusal(partitioner, index, page):
