@@ -77,6 +77,7 @@ class SimulatedStep(Step):
         self.clock = Clock()
         self.expert_load = ExpertLoad()
         self.update_metrics = {}
+        self.observe_update = None
         self._partition = partition
 
     def compute(
