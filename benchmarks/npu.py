@@ -139,12 +139,13 @@ def report_linear_attention(report: Report) -> None:
 def report_checkpoint(report: Report) -> None:
     """Compare the downloads of a job that saves after every step with those of one that saves only at its end.
 
-    The startup does not count, because the cost profile repeats its passes for a fixed time.
+    The startup does not count, because the cost profile repeats its passes for a fixed time. The checkpoints are kept
+    ones, since a periodic one is postponed while the previous one is being written.
     """
     ranks = 2
     model = QWEN3.change(num_hidden_layers=2, vocab_size=SMALL_VOCABULARY)
     run = partial(train, model, LENGTHS[0], ranks, finishes=True, transport="host")
-    often = run(checkpoint={"every_seconds": 0, "every_steps": 1}).training.downloaded_bytes
+    often = run(checkpoint={"every_seconds": 0, "keep_every": 1}).training.downloaded_bytes
     once = run().training.downloaded_bytes
     adapted = [shape for name, shape in model.list_shapes().items() if "q_proj" in name or "v_proj" in name]
     share = STATE_BYTES_PER_PARAMETER * LORA_RANK * sum(map(sum, adapted)) / ranks
