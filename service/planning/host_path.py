@@ -8,12 +8,13 @@ from math import ceil, inf
 from typing import Final
 
 from service.planning.assumptions import HOST_BYTES_PER_SECOND, LINK_BYTES_PER_SECOND
+from workers.common.wire.hccl import MESH_DEVICES
 
 ELEMENT_BYTES: Final = 4
 """Gradients, partial sums and activations are exchanged in fp32."""
 LATENCY: Final = 1e-4
 """Fixed time of an exchange between ranks, in seconds."""
-MESH_LINKS: Final = 7
+MESH_LINKS: Final = MESH_DEVICES - 1
 """The links of a 910B to the other devices of its node."""
 
 
@@ -95,7 +96,7 @@ class HcclPath(HostPath):
 
     def exchange_seconds(self, received: float, from_other_nodes: float, peers: int = 1) -> float:
         """See HostPath.exchange_seconds. Across nodes, a rank serves its peers in turn, at its interface's pace."""
-        bandwidth = self.network / (MESH_LINKS + 1) if from_other_nodes else self.get_bandwidth(peers)
+        bandwidth = self.network / MESH_DEVICES if from_other_nodes else self.get_bandwidth(peers)
         return LATENCY + received / bandwidth
 
     def partial_sum_seconds(self, size: float, group: int, node: int) -> float:

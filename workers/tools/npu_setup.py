@@ -8,9 +8,9 @@ from pathlib import Path
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, is_simulated, read_cann_version
 from workers.host.npu_table import list_physical_ids
+from workers.host.telemetry import DEVICES
 from workers.isolation.drivers import NPUS
 
-DEVICES = Path("/dev")
 OLDEST_CANN = (8, 5)
 """The oldest release that the emulator models."""
 MOUNT_VARIABLE = "ASCEND_VISIBLE_DEVICES"
