@@ -40,7 +40,7 @@ def test_greedy_tokens_match_transformers(generated, name):
     np.testing.assert_allclose(generated[name]["logits"], EXPECTED[name]["logits"], rtol=0, atol=1e-4)
     assert generated[name]["tokens"] == EXPECTED[name]["tokens"]
     in_mindspore = {kind for kind, runs_in_numpy in generated[name]["runs_in_numpy"].items() if not runs_in_numpy}
-    assert in_mindspore <= {"SparseLayer"}, "add the layer's cells to workers/inference/numpy_layers.py"
+    assert in_mindspore <= {"SparseLayer"}, "add the layer's cells to workers/recipes/finetune/models/decoding/host.py"
 
 
 @pytest.mark.mindspore

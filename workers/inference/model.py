@@ -3,24 +3,25 @@
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
-from mindspore import Tensor
 
 from workers.compute.device.runtime import choose_device, set_mode
 from workers.compute.internals.deferral import defer_initialization
 from workers.compute.internals.thread_pools import MAX_THREADS, run_kernels_inline, set_blas_threads, stop_pool_spinning
 from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.tensor_parallel import vocabulary
+from workers.inference.cells import FORMS, GroupedWeights, LocalSum
 from workers.inference.folder import ModelFiles
 from workers.inference.loading import load_weights
+from workers.inference.views import Runner
 from workers.numerics.state import Array
 from workers.program import Context
 from workers.rank_hooks import RankHooks
 from workers.recipes.finetune.models import read_config
-from workers.recipes.finetune.settings import MAX_SHORT_LENGTH, Params
+from workers.recipes.finetune.settings import Params
 from workers.weights.huggingface.adapter import read_adapter
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.pretrained.binding import bind_weight
@@ -47,8 +48,7 @@ class LanguageModel:
 
     def __init__(self, files: ModelFiles) -> None:
         # The recipe selects its operators by the device when it is imported.
-        from workers.inference.cells import GroupedWeights, LocalSum, insert_states
-        from workers.inference.conversion import convert_to_numpy
+        from workers.recipes.finetune.models.decoding.host import HostCache, create_forms
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
 
@@ -72,13 +72,13 @@ class LanguageModel:
         )
         with defer_initialization():
             model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
-            # For long sequences, the decoder gives its layers positions instead of a square mask.
-            network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])
-            self._network = network
+            network = model.create_network([self.context])
         load_weights(network, model.head, files.weights, adapter)
         [self._head] = (item.asnumpy() for item in model.head)
-        self._states = insert_states(network)
-        convert_to_numpy(network)
+        self._runner = Runner({**create_forms(lambda x, weight: x @ weight.T), **FORMS})
+        self._decoder = self._runner.view(network)
+        self._create_cache = partial(HostCache, 0, self.context)
+        self._cache = self._create_cache()
         self._seen: list[int] = []
 
     @np.errstate(all="ignore")  # a sigmoid's exponential may overflow, and sampling refuses logits that are not finite
@@ -87,11 +87,11 @@ class LanguageModel:
         extends_last_call = list(ids[:-1][: len(self._seen)]) == self._seen
         done = len(self._seen) if extends_last_call else 0
         if not done:
-            for state in self._states:
-                state.reset()
+            self._cache = self._create_cache()
         self._seen = []  # in case the pass is interrupted
         for begin in range(done, len(ids), PREFILL_CHUNK):
             chunk = np.array([ids[begin : begin + PREFILL_CHUNK]], np.int32)
-            hidden = self._network(Tensor(chunk), Tensor(begin + np.arange(chunk.size, dtype=np.int32)[None]))
+            self._cache.advance(chunk.size)
+            hidden = self._decoder(chunk, self._cache)
         self._seen = list(ids)
-        return np.asarray(self._head @ hidden.asnumpy()[-1])
+        return np.asarray(self._head @ hidden[-1])

@@ -25,8 +25,13 @@ def generate(name, prompt, count):
     loaded = model.LanguageModel(ModelFiles(FOLDER / base, FOLDER / "adapters" / base if is_adapter else None))
     tokens = list(generate_tokens(loaded, prompt, TokenSampling(count)))
     logits = [float(loaded.compute_logits(prompt + tokens[:index]).max()) for index in range(count)]  # after a reset
-    layers = {type(layer).__name__: "construct" in vars(layer) for layer in loaded._network.layers}
+    layers = {type(layer).__name__: is_in_numpy(loaded._runner, layer) for layer in loaded._decoder._cell.layers}
     return {"tokens": tokens, "logits": logits, "runs_in_numpy": layers}
+
+
+def is_in_numpy(runner, layer):
+    called = {id(cell) for _, cell in layer.cells_and_names()} & {view.key for view in runner.views if view._function}
+    return all(runner.has_form(cell) for _, cell in layer.cells_and_names() if id(cell) in called)
 
 
 def describe_threads():
