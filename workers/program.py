@@ -566,6 +566,10 @@ class Context:
             refuse_name(name)
         self._hooks.add_metric(name, float(value), weight)
 
+    def _create_rollouts(self, text: Any, policy: Any, **options: Any) -> Any:
+        """Return the dataset of the recipe's on-policy objectives. See workers/data/rollouts.py."""
+        return self._hooks.make_rollouts(self.batch, text, policy, **options)
+
     def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
         """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""
         self._hooks.expert_load.add(layers, tokens)

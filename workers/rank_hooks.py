@@ -40,6 +40,7 @@ class RankHooks:
     digest_files: Callable[..., str] = _require_rank
     open_cache: Callable[..., Path] = _require_rank
     make_mixture: Callable[..., Any] = _require_rank
+    make_rollouts: Callable[..., Any] = _require_rank
     fetch_model: Callable[..., "PretrainedModel"] = _require_rank
     fetch_metadata: Callable[..., "PretrainedModel"] = _require_rank
     extend_model: Callable[..., "ExtendedModel"] = _require_rank

@@ -18,6 +18,7 @@ from workers.data.evaluation import InheritedCollate
 from workers.data.feed import Feed
 from workers.data.mixture import LONE_SOURCE, Combined, Mixture, is_token_dataset
 from workers.data.order import MappedSampling
+from workers.data.rollouts import Rollouts
 from workers.data.seeding import preserving_generators
 from workers.data.stream import StreamSampling
 from workers.numerics.sampling import Sampling
@@ -105,7 +106,8 @@ def create_sampling(work: Work, program: Program, feed: Feed) -> Sampling:
     batches = feed.length, work.shards, work.shard_batch, work.seed
     if isinstance(feed.dataset, Mixture):
         return StreamSampling(*batches, None, work.shuffle, is_stream=True, mixture=feed.dataset)
-    return MappedSampling(*batches, program.drop_remainder, work.shuffle)
+    group_size = feed.dataset.group_size if isinstance(feed.dataset, Rollouts) else 1
+    return MappedSampling(*batches, program.drop_remainder, work.shuffle, group_size=group_size)
 
 
 def list_mixture_notes(work: Work, sampling: Sampling, mixtures: Sequence[Mixture]) -> list[Reason]:

@@ -21,7 +21,7 @@ class MappedSampling(Sampling):
 
     def get_order(self, epoch: int) -> Ids:
         """See Sampling.get_order."""
-        return map_permutation(self.seed, epoch, self.length)
+        return map_permutation(self.seed, epoch, self.length // self.group_size)
 
 
 @lru_cache(maxsize=2)

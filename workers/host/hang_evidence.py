@@ -84,8 +84,7 @@ class HangWatcher:
             # A generation's first steps may take longer, and a script may do anything within a step.
             if report.step_seconds and not self._is_script:
                 progress = counter
-            if phase in BLAMELESS_ACTIVITIES and (device_wait := read_device_wait(page)):
-                phase = Activity.COMPUTE
+            phase, device_wait = _find_computation(page, phase, counter)
         state = tree.state
         # Any activity may wait for the disk or the data, and a replacement would too.
         if names_disk(report.trouble) or names_data(report.trouble):
@@ -176,6 +175,14 @@ def read_sleep_seconds(pid: int) -> float:
             seconds, nanoseconds = TIMESPEC.unpack(deadline)
             return float(seconds + nanoseconds / 1e9 - time.clock_gettime(time.CLOCK_MONOTONIC))
     return 0.0
+
+
+def _find_computation(page: Path, phase: Activity, counter: int) -> tuple[Activity, int]:
+    """Return the activity, and the number of a token or a device wait within it that has the timeout of a pass."""
+    if phase is Activity.ROLLOUT:
+        return Activity.COMPUTE, counter
+    device_wait = read_device_wait(page) if phase in BLAMELESS_ACTIVITIES else 0
+    return Activity.COMPUTE if device_wait else phase, device_wait
 
 
 def _read_thread_states(pids: Iterable[int]) -> frozenset[str]:

@@ -79,7 +79,7 @@ class ProcessSample:
     is_compiling: bool = False
     """Whether the accelerator's operator compiler has worked since the previous sample."""
     device_wait: int = 0
-    """The sequence number of a wait for the device that counts as an activity of its own, or 0."""
+    """The sequence number of a device wait or a generated token that counts as an activity of its own, or 0."""
     progress: int | None = None
     """The rank's progress counter. None disables the early timeout."""
     thread_states: frozenset[str] = frozenset()

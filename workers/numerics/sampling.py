@@ -55,6 +55,8 @@ class Sampling:
     """None for a stream. Ranks of 0.3.0 ignore `is_stream` in a checkpoint, but refuse this value."""
     shuffle: bool = True
     is_stream: bool = False
+    group_size: int = 1
+    """Groups of this many consecutive ids are shuffled together, as the completions of a prompt are."""
 
     def __post_init__(self) -> None:
         """Raise ProgramError if `drop_remainder` leaves no samples."""
@@ -117,18 +119,33 @@ class Sampling:
                 position, position + (self.shard_batch if micro_batch < self.shards else 0), dtype=np.int64
             )
         begin = (step % self.steps_per_epoch) * self.global_batch + micro_batch * self.shard_batch
-        end = min(begin + self.shard_batch, self.used)
+        return self._list_ids(step, begin, self.shard_batch)
+
+    def list_step_ids(self, step: int) -> Ids:
+        """Return the sample ids of all micro-batches of a step. Not for a stream."""
+        return self._list_ids(step, (step % self.steps_per_epoch) * self.global_batch, self.global_batch)
+
+    def count_samples(self, step: int) -> int:
+        """Return the number of samples in a step."""
+        return self.samples_before(step + 1) - self.samples_before(step)
+
+    def _list_ids(self, step: int, begin: int, count: int) -> Ids:
+        end = max(begin, min(begin + count, self.used))
         if not self.shuffle:
             return np.arange(begin, end, dtype=np.int64)
-        return self.get_order(self.epoch_of(step))[begin : max(begin, end)]
+        order = self.get_order(self.epoch_of(step))
+        if self.group_size == 1:
+            return order[begin:end]
+        groups, members = np.divmod(np.arange(begin, end, dtype=np.int64), self.group_size)
+        return np.asarray(order[groups] * self.group_size + members)
 
     def get_order(self, epoch: int) -> Ids:
-        """Return all sample ids in the shuffled order of an epoch."""
-        return permutation(self.seed, epoch, self.length)
+        """Return the shuffled order of an epoch's samples, or of their groups."""
+        return permutation(self.seed, epoch, self.length // self.group_size)
 
     def to_json(self) -> dict[str, int | None]:
         """Return the fields for a checkpoint. A controller of 0.3.0 rejects newer ones, so defaults are omitted."""
-        omitted = (("shuffle", True), ("is_stream", False))
+        omitted = (("shuffle", True), ("is_stream", False), ("group_size", 1))
         values = ((field.name, getattr(self, field.name)) for field in fields(Sampling))
         return dict(item for item in values if item not in omitted)
 

@@ -6,7 +6,7 @@ entered the all-reduce of earlier steps. See docs/decisions/diagnosis.md.
 
 import math
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -101,7 +101,9 @@ class Auditor(Hook):
 
     def _trace(self, micro_batches: tuple[int, int]) -> tuple[Trace, Trace]:
         """Compute micro-batches, and return the full trace and that of the samples."""
-        with (tracer := self.create_tracer()).attached():
+        rollouts = self._rank_state.engine.rollouts
+        decoding = nullcontext() if rollouts is None else rollouts.decoding_again()
+        with (tracer := self.create_tracer()).attached(), decoding:
             computed = self._generation.recompute(micro_batches)
         return (*tracer.entries, *digest_results(computed)), tuple(tracer.samples)
 
@@ -120,7 +122,8 @@ class Auditor(Hook):
             disputed = tuple(trace for trace, traced_range in own_traces if traced_range == micro_batches)
             attribution = self._vote(RecomputeResult(generation.groups.dp_group[0], repeats, disputed))
             loaded = generation.all_gather(RecomputeResult(generation.groups.dp_group[0], samples), RecomputeResult)
-        if others := find_steady_minority(loaded):
+        # A rank computes its rollouts, so other samples are then no sign of other data.
+        if self._rank_state.rollouts is None and (others := find_steady_minority(loaded)):
             attribution = FaultAttribution(others, has_other_samples=True)
         # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
         if self._rank_state.work.audit or not attribution.is_random:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from workers.collectives.gather import gather_payloads
 from workers.common.storage.verifying import find_best_step
 from workers.common.wire.activity import Activity
+from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Monitor
 from workers.common.wire.reports import Record
 from workers.compute.engine.evaluation import evaluate_share
@@ -19,6 +20,7 @@ from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.completions import record_completions
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, LeaveIfPlanned
+from workers.rank.rolling_out import RolloutHook
 
 RUNG_POLL_SECONDS = 0.05
 
@@ -26,8 +28,15 @@ RUNG_POLL_SECONDS = 0.05
 class Evaluator(Hook):
     """Runs the job's evaluations. Each is safe to repeat after a regroup."""
 
-    def __init__(self, generation: Generation, checkpointer: Checkpointer, leave_if_planned: LeaveIfPlanned) -> None:
+    def __init__(
+        self,
+        generation: Generation,
+        checkpointer: Checkpointer,
+        leave_if_planned: LeaveIfPlanned,
+        rollout_hook: RolloutHook | None,
+    ) -> None:
         super().__init__(generation)
+        self._rollout_hook = rollout_hook
         self._checkpointer = checkpointer
         self._leave_if_planned = leave_if_planned
 
@@ -44,13 +53,29 @@ class Evaluator(Hook):
         self.generate_deferred_completions()  # the last checkpoint must not pin those of earlier evaluations
         if rank_state.prompts is not None and step not in rank_state.pending_completions:
             rank_state.pending_completions += (step,)
-        report_metrics(self._generation)
+        self.report_metrics()
         # The initial weights cannot be the best.
-        has_trained_metrics = rank_state.program_evaluation is not None and step > 0
+        has_trained_metrics = rank_state.has_evaluation and step > 0
         if has_trained_metrics and rank_state.work.monitor is not None:
             self._track_best(rank_state.work.monitor)
         if rank_state.prompts is not None and self._publish_for_completions():
             record_completions(self._generation, rank_state.prompts, step, self._leave_if_planned)
+
+    def report_metrics(self) -> None:
+        """Evaluate the current weights and report the metrics, if the program has an evaluation."""
+        rank_state = self._rank_state
+        if not rank_state.has_evaluation:
+            return
+        rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
+        rank_state.channel.update_report(state="evaluating")
+        if self._rollout_hook is None:
+            headers, values = _evaluate_dataset(self._generation)
+        else:
+            values = self._rollout_hook.evaluate()
+            headers = self._generation.gather_headers()
+        rank_state.evaluation = values
+        rank_state.record_metrics(self._generation.plan, values)
+        self._generation.report_committed_steps(headers)
 
     def _publish_for_completions(self) -> bool:
         """Save this step. Return False if a storage outage defers its completions to the next evaluation."""
@@ -132,7 +157,7 @@ class RungGate(Hook):
             return
         if not rank_state.evaluates_after(step):
             self._checkpointer.fence()  # this step may be pinned, and a moving average replaces the weights
-            report_metrics(generation)
+            self._evaluator.report_metrics()
             self._evaluator.generate_deferred_completions()
         self._checkpointer.wait_pinned()  # the sweep may end the trial, and export its best checkpoint
         generation.barrier()
@@ -148,15 +173,12 @@ class RungGate(Hook):
             time.sleep(RUNG_POLL_SECONDS)
 
 
-def report_metrics(generation: Generation) -> None:
-    """Evaluate the current weights and report the metrics, if the program has an evaluation."""
+def _evaluate_dataset(generation: Generation) -> tuple[tuple[Header, ...], dict[str, float]]:
+    """Return the headers that carry the results of the program's `evaluate`, and its metrics."""
     rank_state = generation.rank_state
     groups = generation.groups
-    evaluation = rank_state.program_evaluation
-    if evaluation is None:
-        return
-    rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
-    rank_state.channel.update_report(state="evaluating")
+    evaluation = rank_state.engine.model.program.evaluate
+    assert evaluation is not None
     work = rank_state.work
     store = OutputStore() if evaluation.metrics and groups.reports_loss else None
     with generation.using_averages():
@@ -167,9 +189,7 @@ def report_metrics(generation: Generation) -> None:
     values = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     if evaluation.metrics:
         values = merge_metrics(evaluation, values, _compute_on_rank_0(generation, evaluation, store or OutputStore()))
-    rank_state.evaluation = values
-    rank_state.record_metrics(generation.plan, values)
-    generation.report_committed_steps(headers)
+    return headers, values
 
 
 def _compute_on_rank_0(generation: Generation, evaluation: Evaluation, store: OutputStore) -> list[Values]:

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import cast
 
 import msgspec
@@ -40,6 +41,7 @@ from workers.compute.optimizers.averaging import update_averages
 from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
 from workers.data.mixture import Mixture
+from workers.data.rollouts import Rollouts
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_change
 from workers.numerics.digests import add_digests, digest_array
@@ -50,7 +52,6 @@ from workers.numerics.records import StepRecords
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
 from workers.numerics.update_stats import LocalStats, UpdateStats
-from workers.program import Evaluation
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
 from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
@@ -63,6 +64,7 @@ from workers.rank.step_commit import StepCommit
 from workers.rank.step_monitor import StepMonitor
 from workers.rank.step_profiler import Profiling
 from workers.rank.tensor_names import GenerationTensors, TensorNames
+from workers.rollouts.rewards.process import RewardProcess
 
 
 class RankState:
@@ -84,6 +86,7 @@ class RankState:
         # A replay repeats the job's rollbacks, however many of its own steps they discard.
         job_steps = self.steps_total if self.replay is None else MAX_STEPS
         dataset = prepared.step.feed.dataset
+        self.rollouts = dataset if isinstance(dataset, Rollouts) else None
         phase_starts = (
             [begin // dataset.batch for begin in dataset.blend.phases] if isinstance(dataset, Mixture) else [0]
         )
@@ -225,9 +228,17 @@ class RankState:
         return str(export.eval_prompts) if export is not None and export.eval_prompts else None
 
     @property
-    def program_evaluation(self) -> Evaluation | None:
-        """The evaluation that the program defines."""
-        return self.engine.model.program.evaluate
+    def has_evaluation(self) -> bool:
+        """Whether the program defines an evaluation, or has validation prompts."""
+        if self.rollouts is not None:
+            return bool(self.rollouts.text.validation)
+        return self.engine.model.program.evaluate is not None
+
+    @cached_property
+    def rewards(self) -> RewardProcess:
+        """The child process that runs the reward functions. It starts with its first request."""
+        assert self.rollouts is not None
+        return RewardProcess(self.rollouts.rewards, self.rollouts.reward_timeout, self.work.seed)
 
     @property
     def has_storage_error(self) -> bool:

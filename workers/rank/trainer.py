@@ -4,7 +4,7 @@
 this order:
 
     before_step      TransportSwitch changes to HCCL once all members are ready; RungGate waits at a sweep's rung;
-                     Auditor recomputes the next replica's micro-batches
+                     RolloutHook generates and scores the samples; Auditor recomputes the next replica's micro-batches
     passes           forward and backward, which ConformanceRecorder and Auditor observe. Across nodes, the exchange
                      of gradient buckets may begin here.
     fence            waits until no checkpoint reads the state that the update will modify
@@ -65,6 +65,7 @@ from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
 from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
 from workers.rank.replica_sync import ReplicaSync
+from workers.rank.rolling_out import create_rollout_hook
 from workers.rank.step_times import StepWatch
 from workers.rank.transport_switch import TransportSwitch
 
@@ -99,7 +100,8 @@ class Trainer:
         self._guard = AnomalyGuard(self.generation, self._auditor, self._checkpointer)
         self._hooks: list[Hook] = []
         self._leave_if_planned = partial(_leave_if_planned, self.generation, self._hooks)
-        self._evaluator = Evaluator(self.generation, self._checkpointer, self._leave_if_planned)
+        self._rollout_hook = create_rollout_hook(self.generation)
+        self._evaluator = Evaluator(self.generation, self._checkpointer, self._leave_if_planned, self._rollout_hook)
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Return the hooks that the job uses, in the order of their calls."""
@@ -108,6 +110,8 @@ class Trainer:
         if work.rung_divisor > 1:
             leave = self._leave_if_planned
             hooks.append(RungGate(self.generation, self._checkpointer, self._evaluator, leave, serve_commands))
+        if self._rollout_hook is not None:
+            hooks.append(self._rollout_hook)
         hooks.append(ConformanceRecorder(self.generation))
         if work.audit:
             hooks.append(self._auditor)

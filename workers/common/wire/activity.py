@@ -42,6 +42,8 @@ class Activity(IntEnum):
     """Beginning a checkpoint, or waiting until one is written."""
     COMPILE = 8
     """Computing a micro-batch with new shapes, which triggers graph compilation."""
+    ROLLOUT = 9
+    """Generating completions, or waiting for their rewards. Each `advance` counts as a computation of its own."""
 
 
 @contextmanager
@@ -93,6 +95,12 @@ class ActivityPage:
         PAGE.pack_into(self._map, 0, phase, self._progress, step)
         if self.on_change is not None:
             self.on_change(phase)
+
+    def advance(self) -> None:
+        """Publish progress within the current activity."""
+        phase, _, step = PAGE.unpack_from(self._map)
+        self._progress = (self._progress + 1) & 0xFFFFFFFF
+        PAGE.pack_into(self._map, 0, phase, self._progress, step)
 
     @contextmanager
     def within(self, phase: Activity) -> Iterator[None]:

@@ -162,8 +162,7 @@ class ForwardPass:
 
     def autocast(self, run: Callable[[], Any]) -> Any:
         """Call a function in the network's compute precision."""
-        compute = self.blocks.precision.compute
-        return run() if compute == "fp32" else _get_autocaster(compute)(run)
+        return call_in_precision(self.blocks.precision.compute, run)
 
     @contextmanager
     def intercepting(self) -> Iterator[None]:
@@ -496,6 +495,11 @@ def _run_network(network: nn.Cell, columns: Sequence[Tensor], keywords: Keywords
 def _count_arguments(construct: Callable[..., Any]) -> int:
     spec = inspect.getfullargspec(construct)
     return len(spec.args) - len(spec.defaults or ()) - 1
+
+
+def call_in_precision(compute: str, run: Callable[[], Any]) -> Any:
+    """Call a function with the mixed precision of `precision.compute`."""
+    return run() if compute == "fp32" else _get_autocaster(compute)(run)
 
 
 @cache

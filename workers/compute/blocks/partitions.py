@@ -40,7 +40,7 @@ def run_partitions(
     count = len(block.cells[0].parts)
     local = range(*tp_group.get_range(count))
     segments = tape.records[-1].segments
-    all_reduce = partial(_all_reduce, tp_group, zlib.crc32(block.path.encode()), count)
+    all_reduce = partial(all_reduce_terms, tp_group, zlib.crc32(block.path.encode()), count)
     copies = [{index: Variable(item.array, item.requires_grad) for index in local} for item in inputs]
     segments.append(partial(_reduce_gradients, all_reduce, inputs, copies))
     results = []
@@ -60,7 +60,7 @@ def run_partitions(
     return sums, results[0][1]
 
 
-def _all_reduce(tp_group: TensorParallelGroup, number: int, count: int, tensors: Sequence[Terms]) -> list[Value]:
+def all_reduce_terms(tp_group: TensorParallelGroup, number: int, count: int, tensors: Sequence[Terms]) -> list[Value]:
     """Return each tensor's sum over all partitions. The host adds the types whose sums differ on the device."""
     nodes = cover(count, *tp_group.get_range(count))
     sums = dict(enumerate(_add_local(terms, nodes) for terms in tensors))

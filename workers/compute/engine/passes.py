@@ -1,12 +1,12 @@
 """A rank's forward, backward and evaluation passes, in the order of its pipeline schedule."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -38,6 +38,16 @@ NOT_PHASES = ("steps", "micro_batch_count", "transferred", "read")
 REPORTED_NAMES = {"tp_all_reduce": "row", "total": "whole"}
 Fetch = Callable[[int, int], Sequence[Array]]
 """Returns the sample columns of a step's micro-batch."""
+
+
+class RolloutSource(Protocol):
+    """Generates the samples of a job that trains on its own completions (workers/rollouts)."""
+
+    def load(self, step: int, micro_batches: tuple[int, int]) -> Fetch:
+        """Return the reader of this rank's share of some micro-batches. All ranks of its replica must call this."""
+
+    def decoding_again(self) -> AbstractContextManager[None]:
+        """Return a context in which `load` uses no earlier completion, so that an audit covers the sampler too."""
 
 
 @dataclass(slots=True)
@@ -113,18 +123,19 @@ class PassRunner:
         """Kept for error messages."""
         self.weight_exchange: WeightExchange | None = None
         """Set if the weights are sharded."""
+        self.rollouts: RolloutSource | None = None
         self._page: ActivityPage | None = None
         self._stages = model.mesh.virtual_stages
         self._last_stage = model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
         self._hooks = hooks
-        self._pipe = Pipe(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
+        self.pipe = Pipe(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
 
     def enter(self, transport: Transport, groups: RankGroups, page: ActivityPage) -> None:
         """Attach model-parallel communication to a generation."""
         self.tp_group.enter(transport.group, groups.tp_group, page)
         self.tp_group.transport = transport
-        self._pipe.attach(transport, groups, page)
+        self.pipe.attach(transport, groups, page)
         self._page = page
         if self.weight_exchange is not None:
             self.weight_exchange.attach(transport, groups.weight_group)
@@ -203,8 +214,13 @@ class PassRunner:
     def end_exchanges(self) -> None:
         """Complete model-parallel communication and raise any deferred error."""
         self.tp_group.raise_deferred()
-        self._pipe.drain()
-        self.clock.bubble = self._pipe.waited
+        self.pipe.drain()
+        self.clock.bubble = self.pipe.waited
+
+    def add_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Add metrics to the record of the micro-batch that is being loaded."""
+        for name, value in metrics.items():
+            self._hooks.add_metric(name, value, 1.0)
 
     def drop_metrics(self) -> None:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
@@ -317,7 +333,7 @@ class PassRunner:
     def _backward(self, batch: MicroBatch, run: int, pace: float, together: range) -> BackwardResult:
         stage = self._stages[run]
         micro_batch = batch.key[-1]
-        pipe = self._pipe
+        pipe = self.pipe
         received = None
         if pipe.is_open and stage < self._last_stage:
             received = pipe.receive(pipe.after, ("gradient", stage, micro_batch))
@@ -333,12 +349,12 @@ class PassRunner:
         return result
 
     def _receive_input(self, stage: int, micro_batch: int) -> Boundary | None:
-        pipe = self._pipe
+        pipe = self.pipe
         return pipe.receive(pipe.before, ("input", stage, micro_batch)) if pipe.is_open and stage > 0 else None
 
     def _send_output(self, stage: int, micro_batch: int, output: Boundary | None) -> None:
-        if self._pipe.is_open and output is not None:
-            self._pipe.send(self._pipe.after, ("input", stage + 1, micro_batch), output)
+        if self.pipe.is_open and output is not None:
+            self.pipe.send(self.pipe.after, ("input", stage + 1, micro_batch), output)
 
     @contextmanager
     def _timed(self, pace: float) -> Iterator[None]:

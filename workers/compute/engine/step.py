@@ -100,9 +100,10 @@ class Step(PassRunner):
         if is_last_step or (step + 1) % DATA_CHECK_STEPS == 0:
             page.enter(Activity.FETCH, step)
             self.verify_data()
+        fetch = self._fetch if self.rollouts is None else self.rollouts.load(step, micro_batches)
         sums = self._create_accumulator(step, micro_batches)
         on_begin(sums)
-        load = partial(self._load, step, sums, page, self._fetch)
+        load = partial(self._load, step, sums, page, fetch)
         return self._accumulate(step, micro_batches, sums, load, poll)
 
     def recompute(
@@ -115,9 +116,10 @@ class Step(PassRunner):
     ) -> Computed:
         """Compute any micro-batches as `compute` does, but release the sums. `arrays` replaces their samples."""
 
-        def fetch(step: int, micro_batch: int) -> Sequence[Array]:
+        def read(step: int, micro_batch: int) -> Sequence[Array]:
             return arrays or self.feed.fetch(self.sampling.ids(step, micro_batch), self.sampling.epoch_of(step)).arrays
 
+        fetch = read if arrays or self.rollouts is None else self.rollouts.load(step, micro_batches)
         sums = self._create_accumulator(step, micro_batches)
         if self.model.precision.is_one_bit:
             sums.divert(select_quantized(self.model.layout), lambda *_: None)

@@ -31,6 +31,7 @@ from workers.compute.optimizers.adamw import create_adamw
 from workers.compute.tensor_parallel import vocabulary
 from workers.data.cache import cached_folder, digest_files
 from workers.data.mixture import create_mixture
+from workers.data.rollouts import create_rollouts
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
 from workers.program import Context, Program
@@ -88,6 +89,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         digest_files=digest_files,
         open_cache=partial(open_user_cache, code),
         make_mixture=partial(create_mixture, seed=work.seed, shuffle=work.shuffle, separate=separate_sources),
+        make_rollouts=create_rollouts,
         fetch_model=models.fetch,
         fetch_metadata=models.fetch_metadata,
         make_attention=partial(fused_attention.create_attention, operators),

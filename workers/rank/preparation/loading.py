@@ -51,6 +51,7 @@ from workers.data.digests import code_digest
 from workers.data.evaluation_batches import check_metric_names
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
+from workers.data.rollouts import Rollouts, check_monitor
 from workers.numerics.averaging import describe_average
 from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.sampling import Sampling
@@ -136,7 +137,10 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     get_device(work.device).require_selected()
     if work.execution == "graph":
         refuse_uncompilable_cells(program)
-    check_metric_names(program.evaluate, work.monitor)
+    if isinstance(program.dataset, Rollouts):
+        check_monitor(program.dataset, work.monitor)
+    else:
+        check_metric_names(program.evaluate, work.monitor)
     notes = [*describe_mindspore(), *notes_of(work.params, code), *reset_modes(work.execution)]
     if tp_group.ranks == 1:  # otherwise `build` has dropped the partitions of other ranks
         notes += describe_unused_tensors(program)

@@ -4,6 +4,7 @@ A field with an `Option` is also a flag of `muster finetune` or `muster pretrain
 web form.
 """
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
@@ -47,6 +48,23 @@ RENAMES = (
 )
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 STEPS_OR_FRACTION = (lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps")
+NUMBERS = (lambda value: all(map(_is_number, value)), "numbers, separated by commas")
+ON_POLICY = ("grpo",)
+"""The objectives that train on the model's own completions."""
+ROLLOUT_OPTIONS = (
+    "group_size",
+    "max_completion_length",
+    "temperature",
+    "mask_truncated_completions",
+    "rollout_batch_size",
+)
+OWN_OPTIONS = {
+    "dpo": ("dpo_beta",),
+    "grpo": (*ROLLOUT_OPTIONS, "reward", "reward_weights", "reward_timeout", "scale_rewards", "kl_beta"),
+}
+"""The options that other objectives refuse."""
+GRPO_LEARNING_RATE = 1e-6
+GRPO_LORA_LEARNING_RATE = 1e-5
 BRANCH_FIELDS = ("schedule_steps", "cooldown_floor", "keeps_held_out")
 UNNAMED_VALIDATION = "validation"
 PLAIN_FIELDS = {
@@ -451,8 +469,9 @@ class Params:
             ("Learning rate", "学习率"),
             (
                 f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA; "
-                "a tenth of that with DPO",
-                f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一",
+                f"a tenth of that with DPO; {GRPO_LEARNING_RATE} and {GRPO_LORA_LEARNING_RATE} with GRPO",
+                f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一；"
+                f"GRPO 分别为 {GRPO_LEARNING_RATE} 和 {GRPO_LORA_LEARNING_RATE}",
             ),
             check=POSITIVE,
             aliases=["--lr"],
@@ -589,6 +608,138 @@ class Params:
             ),
         ),
     ] = MAX_SHORT_LENGTH
+    reward: Annotated[
+        Sequence[str],
+        Option(
+            "Rollouts",
+            ("Rewards", "奖励函数"),
+            (
+                "with GRPO, comma-separated functions as FILE.py:NAME, or the built-in exact, math or format",
+                "用于 GRPO，以英文逗号分隔：文件.py:函数名，或内置的 exact、math、format",
+            ),
+            check=(all, "functions, separated by commas"),
+            shows_default=False,
+            commands=[FINETUNE],
+        ),
+    ] = ()
+    reward_weights: Annotated[
+        Sequence[str],
+        Option(
+            "Rollouts",
+            ("Reward weights", "奖励权重"),
+            (
+                "comma-separated weight of each reward; 1 by default",
+                "各奖励的权重，以英文逗号分隔，默认均为 1",
+            ),
+            check=NUMBERS,
+            shows_default=False,
+            commands=[FINETUNE],
+        ),
+    ] = ()
+    reward_timeout: Annotated[
+        float,
+        Option(
+            "Rollouts",
+            ("Reward timeout", "奖励超时"),
+            (
+                "seconds for one call of a reward function, after which its rewards count as missing",
+                "单次调用奖励函数的秒数上限，超时后其奖励视为缺失",
+            ),
+            check=POSITIVE,
+            commands=[FINETUNE],
+        ),
+    ] = 60.0
+    group_size: Annotated[
+        int,
+        Option(
+            "Rollouts",
+            ("Group size", "分组大小"),
+            (
+                "completions per prompt; the batch sizes count completions",
+                "每个提示词的回答数；批大小按回答数计算",
+            ),
+            minimum=1,
+            aliases=["--num-generations"],
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = 8
+    max_completion_length: Annotated[
+        int,
+        Option(
+            "Rollouts",
+            ("Maximum completion length", "最大回答长度"),
+            (
+                "tokens after which a completion is truncated",
+                "回答超过该 token 数时被截断",
+            ),
+            minimum=1,
+            commands=[FINETUNE],
+        ),
+    ] = 512
+    temperature: Annotated[
+        float,
+        Option(
+            "Rollouts",
+            ("Temperature", "温度"),
+            (
+                "sampling temperature",
+                "采样温度",
+            ),
+            check=POSITIVE,
+            commands=[FINETUNE],
+        ),
+    ] = 1.0
+    scale_rewards: Annotated[
+        str,
+        Option(
+            "Rollouts",
+            ("Reward scaling", "奖励缩放"),
+            (
+                "divide advantages by the standard deviation of the group or the batch, or by none",
+                "优势除以组内（group）或整批（batch）奖励的标准差，或不缩放（none）",
+            ),
+            choices=("group", "batch", "none"),
+            commands=[FINETUNE],
+        ),
+    ] = "group"
+    mask_truncated_completions: Annotated[
+        bool,
+        Option(
+            "Rollouts",
+            ("Mask truncated completions", "屏蔽被截断的回答"),
+            (
+                "keep truncated completions out of the loss",
+                "被截断的回答不计入损失",
+            ),
+            commands=[FINETUNE],
+        ),
+    ] = False
+    kl_beta: Annotated[
+        float,
+        Option(
+            "Rollouts",
+            ("KL coefficient", "KL 系数"),
+            (
+                "with GRPO, weight of the KL divergence from the initial model; TRL's beta",
+                "用于 GRPO，与初始模型之间 KL 散度的权重，即 TRL 的 beta",
+            ),
+            commands=[FINETUNE],
+        ),
+    ] = 0.0
+    rollout_batch_size: Annotated[
+        int | None,
+        Option(
+            "Rollouts",
+            ("Rollout batch size", "生成批大小"),
+            (
+                "completions that a rank generates together; by default half the global batch, at most 64",
+                "一个 rank 同时生成的回答数；默认为全局批大小的一半，最多 64",
+            ),
+            minimum=1,
+            commands=[FINETUNE],
+        ),
+    ] = None
     parts: Annotated[
         int,
         Option(
@@ -618,6 +769,11 @@ class Params:
     def is_pretraining(self) -> bool:
         """Whether the job trains on token datasets."""
         return self.objective == PRETRAIN
+
+    @property
+    def is_on_policy(self) -> bool:
+        """Whether the job trains on its own completions."""
+        return self.objective in ON_POLICY
 
     @property
     def held_out_samples(self) -> int:
@@ -653,6 +809,25 @@ def split_validation_name(item: str) -> tuple[str, str]:
 def label_validation(name: str) -> str:
     """Return the name of a validation set among the sources, one of which may have its plain name."""
     return f"validation_files.{name}"
+
+
+def split_reward(reward: str) -> tuple[str, str]:
+    """Return the file and the function of an item of `reward`. A built-in reward has the file ""."""
+    file, _, function = reward.rpartition(":")
+    return file, function
+
+
+def name_rewards(rewards: Sequence[str]) -> list[str]:
+    """Return the rewards' names in metrics: that of the function, unless several have it."""
+    functions = [split_reward(each)[1] for each in rewards]
+    return [name if functions.count(name) == 1 else f"{name}_{index}" for index, name in enumerate(functions, 1)]
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return math.isfinite(float(text))
+    except ValueError:
+        return False
 
 
 def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
@@ -807,13 +982,40 @@ def _apply_validation(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
-    """Add the defaults of DPO, which usually runs at a lower learning rate than supervised fine-tuning."""
+    """Refuse the options of other objectives, and add the defaults of those that differ from supervised fine-tuning."""
     objective = values.get("objective", Params.objective)
-    if objective != "dpo":
-        require("dpo_beta" not in values, "params.objective", objective, "'dpo', because params.dpo_beta is set")
-        return values
+    for name in values:
+        if owners := [owner for owner, names in OWN_OPTIONS.items() if name in names]:
+            expected = f"{' or '.join(map(repr, owners))}, because params.{name} is set"
+            require(objective in owners, "params.objective", objective, expected)
     uses_lora = values.get("lora") or values.get("adapter")
-    return {"learning_rate": (LORA_LEARNING_RATE if uses_lora else LEARNING_RATE) / 10} | values
+    if objective == "dpo":
+        return {"learning_rate": (LORA_LEARNING_RATE if uses_lora else LEARNING_RATE) / 10} | values
+    if objective in ON_POLICY:
+        _check_rollouts(values)
+    if objective == "grpo":  # as in TRL
+        _check_rewards(values)
+        rate = GRPO_LORA_LEARNING_RATE if uses_lora else GRPO_LEARNING_RATE
+        return {"learning_rate": rate, "warmup": 0.0, "schedule": "linear"} | values
+    return values
+
+
+def _check_rollouts(values: Mapping[str, Any]) -> None:
+    size = values.get("group_size", Params.group_size)
+    rows = values.get("rollout_batch_size", size)
+    require(rows % size == 0, "params.rollout_batch_size", rows, f"a multiple of the group size, {size}")
+
+
+def _check_rewards(values: Mapping[str, Any]) -> None:
+    rewards = values.get("reward")
+    require(rewards, "params.reward", rewards, "a function such as rewards.py:correct, or exact, math or format")
+    count = len(values["reward"])
+    weights = values.get("reward_weights", ("1",) * count)
+    require(
+        len(weights) == count, "params.reward_weights", ",".join(weights), f"one number for each of {count} rewards"
+    )
+    size = values.get("group_size", Params.group_size)
+    require(size > 1, "params.group_size", size, "at least 2, because GRPO compares the completions of a prompt")
 
 
 def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:

@@ -7,13 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 from . import pretraining
 from .models import expand_overrides, read_config
+from .models.decoding import host
 from .models.family import Family
 from .models.flops import count_flops_per_token
 from .models.load_balancing import add_load_balancing
 from .models.long_context import reduce_activations
+from .models.operators import IS_CPU
 from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
+from .options import require
 from .settings import Params, create_optimizer, read_params
 
 if TYPE_CHECKING:
@@ -125,4 +128,13 @@ def create_model(family: Family, root: Scope) -> Model:
     """Create the embedding and the output head. The objective creates the layers."""
     table = root.create_table(f"{root.trunk}.embed_tokens")
     head = table if root.config.tie_word_embeddings else root.create_table("lm_head")
-    return Model(partial(family.create_network, root, table), head, lambda: create_model(family, root.as_reference()))
+    create_network = partial(family.create_network, root, table)
+    return Model(
+        create_network, head, lambda: create_model(family, root.as_reference()), partial(select_decoding, root)
+    )
+
+
+def select_decoding(root: Scope) -> tuple[Any, Any]:
+    """Return the function that creates the device's forms, and its cache class."""
+    require(IS_CPU, "params.objective", root.params.objective, "one without rollouts, which need CPUs or Ascend NPUs")
+    return host.create_forms, host.HostCache

@@ -21,6 +21,8 @@ class Model:
     """The output head's `ctx.vocab_table`."""
     create_reference: Callable[[], "Model"]
     """Returns the initial model, frozen. It copies only the trained weights. Call `create_network` first."""
+    select_decoding: Callable[[], tuple[Any, Any]]
+    """Returns the device's `create_forms` and its cache class (models/decoding)."""
 
 
 class Objective(ABC):

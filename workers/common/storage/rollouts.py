@@ -1,0 +1,85 @@
+"""Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see."""
+
+import msgspec
+
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Json, folder
+
+
+class Scores(msgspec.Struct, frozen=True):
+    """What the reward functions have returned for a rollout batch. Files keep it, so fields may only be added."""
+
+    rewards: list[list[float | None]]
+    """For each completion, the reward of each function."""
+    failures: int = 0
+    """The rewards that are None because a function has raised an exception, crashed or timed out."""
+    error: str = ""
+    """The first such failure."""
+    metrics: dict[str, float] = {}
+    """The means of the values that the functions have passed to `log_metric`."""
+    error_parts: Json | None = None
+    """See `Reason.parts`."""
+
+
+class RewardRecord(msgspec.Struct, frozen=True):
+    """The stored form of a rollout batch."""
+
+    scores: Scores
+    log_probabilities: str
+    """The digest of those of the sampler."""
+
+
+class ShownCompletion(msgspec.Struct, frozen=True):
+    """One completion, with its rewards by function."""
+
+    text: str
+    tokens: int
+    is_truncated: bool
+    rewards: dict[str, float | None]
+    advantage: float
+
+
+class ShownGroup(msgspec.Struct, frozen=True):
+    """The first prompt of a step, as its last message, and its completions."""
+
+    step: int
+    prompt: str
+    completions: list[ShownCompletion]
+
+
+def locate_rewards(job: str, step: int, name: str) -> str:
+    """Return the key of a `RewardRecord`. `name` identifies the batch and its tokens."""
+    return f"{folder(job)}/rewards/{step:016d}/{name}.json"
+
+
+def read_rewards(storage: Storage, key: str) -> Scores | None:
+    """Return the stored scores, if any."""
+    data = storage.read(key)
+    return None if data is None else msgspec.json.decode(data, type=RewardRecord).scores
+
+
+def put_rewards(storage: Storage, key: str, record: RewardRecord) -> Scores:
+    """Store scores, and return those that count: a rank of an earlier generation may have stored its own."""
+    if storage.put(key, msgspec.json.encode(record)):
+        return record.scores
+    return read_rewards(storage, key) or record.scores
+
+
+def locate_signal(job: str) -> str:
+    """Return the key of an empty object that exists once a step has had an advantage other than zero."""
+    return f"{folder(job)}/rewards/signal"
+
+
+def put_shown_group(storage: Storage, job: str, group: ShownGroup) -> None:
+    """Store the completions that users see of a step. A step that a failed audit has discarded is overwritten."""
+    storage.replace(_locate_group(job, group.step), [msgspec.json.encode(group)])
+
+
+def read_shown_group(storage: Storage, job: str, step: int) -> ShownGroup | None:
+    """Return the completions that users see of a step, if it has any."""
+    data = storage.read(_locate_group(job, step))
+    return None if data is None else msgspec.json.decode(data, type=ShownGroup)
+
+
+def _locate_group(job: str, step: int) -> str:
+    return f"{folder(job)}/rollouts/{step:016d}.json"

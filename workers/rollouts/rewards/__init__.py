@@ -1,0 +1,1 @@
+"""Reward functions, and the process that runs them. Nothing here loads MindSpore."""
