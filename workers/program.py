@@ -414,6 +414,7 @@ class Context:
         rename_columns: Mapping[str, str] | None = None,
         ignore_columns: Sequence[str] = (),
         skip_bad_records: bool = False,
+        prompts: bool = False,
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -436,6 +437,7 @@ class Context:
             dict(rename_columns or {}),
             _list_names(ignore_columns),
             skip_bad_records,
+            prompts,
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes

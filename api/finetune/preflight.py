@@ -12,12 +12,12 @@ from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
-from workers.inference.prompts import describe_prompts, read_evaluation_prompts
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives import select_objective
 from workers.recipes.finetune.settings import Params, read_params
 from workers.text.dataset import Preview, TextOptions, preview
+from workers.text.prompts import describe_prompts, read_evaluation_prompts
 from workers.text.templates import is_template_file
 
 

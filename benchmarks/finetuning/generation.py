@@ -18,8 +18,8 @@ from service.settings import ROOT
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import generate_tokens
 from workers.inference.folder import ModelFiles
-from workers.inference.prompts import Prompt
 from workers.inference.sampling import TokenSampling
+from workers.text.prompts import Prompt
 
 CHAT = [{"role": "user", "content": "Write a story about a lighthouse keeper."}]
 NEW_TOKENS = 128

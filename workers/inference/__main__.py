@@ -18,8 +18,8 @@ from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion
 from workers.inference.folder import ModelFiles
 from workers.inference.process import CompletionRequest, write_result
-from workers.inference.prompts import read_evaluation_prompts
 from workers.inference.sampling import TokenSampling
+from workers.text.prompts import read_evaluation_prompts
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.token_rows import RECORD
 from workers.weights.reading import read_weights, write_files

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.inference.prompts import Prompt
+from workers.text.prompts import Prompt
 from workers.text.readers.record import SURROGATE
-from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
+from workers.text.sandbox import TemplateSandbox
 from workers.text.templates import select_template
 from workers.text.tokenizer import Tokenizer, read_eos_ids, unmask
 
@@ -24,7 +24,7 @@ class ChatTokenizer:
         self.is_raw = is_raw or not tokenizer.templates
         """Whether prompts are continued as plain text."""
         self._variables = {"documents": None, **tokenizer.special_tokens}
-        self._options = {"add_generation_prompt": True}
+        self._options: dict[str, bool] = {}
         """The variables that a prompt cannot set."""
         if thinks is not None:
             if self.is_raw or not any("enable_thinking" in source for source in tokenizer.templates.values()):
@@ -46,9 +46,7 @@ class ChatTokenizer:
             return self._tokenize(self._render(prompt))
         if len(prompt.messages) > 1 or prompt.tools:
             raise ProgramError(Reason.of("generate_needs_template"))
-        ids = self._tokenize(prompt.text)
-        bos = self._tokenizer.prefix
-        return ids if ids[: len(bos)] == bos else bos + ids
+        return self._tokenizer.add_prefix(self._tokenize(prompt.text))
 
     def stream_text(self, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
         """Yield text as soon as its characters are complete: a Chinese character may span three tokens.
@@ -76,7 +74,5 @@ class ChatTokenizer:
 
     def _render(self, prompt: Prompt) -> str:
         source = select_template(None, self._templates, bool(prompt.tools), adds_bos=False)
-        conversation = {"messages": prompt.messages, "tools": prompt.tools}
         with closing(TemplateSandbox(source, self._variables)) as sandbox:
-            [text] = sandbox.render(prompt.variables | self._options | conversation)
-        return text.replace(GENERATION_START, "").replace(GENERATION_END, "")
+            return prompt.render(sandbox, self._options)

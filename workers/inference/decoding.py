@@ -8,9 +8,9 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.inference.chat_tokenizer import ChatTokenizer
-from workers.inference.prompts import Prompt
 from workers.inference.sampling import TokenSampling
 from workers.numerics.state import Array
+from workers.text.prompts import Prompt
 
 
 class CausalModel(Protocol):

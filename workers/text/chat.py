@@ -15,6 +15,7 @@ from os.path import commonprefix
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text.omissions import CALL_TEXT, OmissionFinder
+from workers.text.prompts import Prompt
 from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import INLINE_REASONING, Conversation, Message, Span
 
@@ -92,6 +93,15 @@ class ChatRenderer:
         if feature := next((each for each in omitted if each != CALL_TEXT), None):
             raise ProgramError(Reason.of("text_template_omits", field=feature))
         return Rendering(text, self._locate_answers(conversation, call, marked, skeleton), CALL_TEXT in omitted)
+
+    def render_prompt(self, prompt: Prompt) -> str:
+        """Render a conversation that awaits an answer. Raise ProgramError if the template omits a part of it."""
+        text = prompt.render(self._sandbox)
+        call = {"messages": prompt.messages, "tools": prompt.tools}
+        omitted = self._omissions.list_omitted(call, text, text, has_all_answers=False)
+        if feature := next((each for each in omitted if each != CALL_TEXT), None):
+            raise ProgramError(Reason.of("text_template_omits", field=feature))
+        return text
 
     def _locate_answers(self, conversation: Conversation, call: Message, marked: str, skeleton: str) -> list[Span]:
         trained = conversation.trained

@@ -5,6 +5,7 @@ import math
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from itertools import groupby
 from os.path import commonprefix
 from pathlib import Path
@@ -23,6 +24,7 @@ from workers.numerics.state import Array
 from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, hash_document, split_pair
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
+from workers.text.prompt_samples import PromptEncoder, PromptSample, PromptSamples
 from workers.text.readers.files import detect_format
 from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
@@ -32,8 +34,10 @@ CACHE_VERSION = 8
 """Increment when the same input would give different cache files."""
 RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
 """The options that decide which records and fields are read."""
-TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "mask_empty_think")
+TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "prompts", "mask_empty_think")
 SHRINK_MULTIPLE = 8
+PREVIEW_PROMPTS = 2
+DROP_CODES = ("text_dropped_long", "text_dropped_empty", "prompts_dropped_long")
 LOCATION = struct.Struct("<3q")
 """A document's file, its line or row, and whether that is a row."""
 
@@ -130,6 +134,34 @@ class TextData:
     """Whether release 0.4.0 may have trained on other tokens."""
 
 
+@dataclass(frozen=True)
+class PromptData:
+    """The result of `ctx.text_dataset` with `prompts`. See TextData. `counts.length` is that of the longest prompt."""
+
+    train: PromptSamples
+    validation: PromptSamples | None
+    digest: str
+    counts: Counts
+    chat_template: str | None
+    stop_tokens: tuple[int, ...]
+    notes: tuple[Reason, ...]
+    skipped: Mapping[str, list[int]]
+    folder: Path | None
+    """The tokenizer's."""
+    is_corrected: bool = False
+    is_corrected_since_0_4: bool = False
+
+    @cached_property
+    def _vocabulary(self) -> tuple[Tokenizer, set[int]]:
+        tokenizer = Tokenizer(self.folder)
+        return tokenizer, tokenizer.list_special_ids()
+
+    def decode(self, tokens: Array) -> str:
+        """Return a completion's text, without special tokens and without ids that the tokenizer lacks."""
+        tokenizer, special = self._vocabulary
+        return tokenizer.decode([token for token in tokens.tolist() if token not in special])
+
+
 @dataclass(frozen=True, slots=True)
 class Preview:
     """The first document as (text, is_trained) spans. Unless `is_complete`, the counts cover only the first records."""
@@ -139,11 +171,13 @@ class Preview:
     notes: tuple[Reason, ...]
     is_complete: bool
     skipped: Mapping[str, list[int]]
+    prompts: Sequence[PromptSample] = ()
+    """The first training prompts, with the option `prompts`."""
 
 
 def load_dataset(
     paths: Sequence[Path], tokenizer: Path | None, options: TextOptions, held_out: Sequence[Path] = ()
-) -> TextData:
+) -> TextData | PromptData:
     """Tokenize and pack the files, or open this node's cached result. Raise ProgramError for invalid data.
 
     `held_out` are validation files, which replace the validation split.
@@ -152,7 +186,7 @@ def load_dataset(
 
     def tokenize(folder: Path) -> None:
         size = sum(path.stat().st_size for path in (*paths, *held_out))
-        with STARTUP.track("tokenizing", size), DocumentEncoder(tokenizer, options, count_cores()) as encoder:
+        with STARTUP.track("tokenizing", size), _open_encoder(tokenizer, options, count_cores()) as encoder:
             _write_documents(folder, encoder.encode_splits(paths, held_out), encoder.summary)
 
     files = [*paths, *held_out, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
@@ -181,7 +215,7 @@ def preview(
 ) -> Preview:
     """Process the files as `load_dataset` does, without the cache, up to `max_records` records of each file."""
     options = _prepare_inputs(paths, held_out, options)
-    with TemporaryDirectory() as name, DocumentEncoder(tokenizer, options) as encoder:
+    with TemporaryDirectory() as name, _open_encoder(tokenizer, options) as encoder:
         folder = Path(name)
         _write_documents(folder, encoder.encode_splits(paths, held_out, max_records), encoder.summary)
         if not encoder.is_complete:  # the size of the data is not known
@@ -192,9 +226,17 @@ def preview(
         first = _open_documents(folder)[0]
         decoder = encoder.tokenizer if has_tokenizer else None
         sequences = split_pair(first) if options.pairs else [first]
+        prompts = []
+        if isinstance(data, PromptData):
+            prompts = [data.train[index] for index in range(min(len(data.train), PREVIEW_PROMPTS))]
+            sequences = [~prompts[0].ids]
         spans = [span for tokens in sequences for span in _decode_spans(tokens, decoder)]
     notes = [Reason.of("text_pair_preview")] if options.pairs else []
-    return Preview(spans, data.counts, (*notes, *data.notes), encoder.is_complete, data.skipped)
+    return Preview(spans, data.counts, (*notes, *data.notes), encoder.is_complete, data.skipped, prompts)
+
+
+def _open_encoder(tokenizer: Path | None, options: TextOptions, threads: int = 1) -> DocumentEncoder:
+    return (PromptEncoder if options.prompts else DocumentEncoder)(tokenizer, options, threads)
 
 
 def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: TextOptions) -> TextOptions:
@@ -240,6 +282,8 @@ def _choose_packing(summary: Summary, options: TextOptions) -> tuple[bool, int]:
 
 
 def _choose_length(summary: Summary, options: TextOptions, *, is_packed: bool) -> int:
+    if options.prompts:
+        return summary.longest
     if not options.shrink:
         return options.length
     needed = summary.longest * (2 if is_packed else 1)  # packing saves little unless two documents fit
@@ -268,32 +312,24 @@ def _split_documents(
         return range(count - summary.held_out), range(count - summary.held_out, count)
     if not (options.group_duplicates and fraction):
         return select_training(count, fraction), select_validation(count, fraction)
-    digests = (hash_document(documents[index]) for index in range(count))
+    digests = (hash_document(documents[index], options) for index in range(count))
     return split_distinct(digests, fraction)
 
 
-def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> TextData:
+def _open_dataset(
+    tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str
+) -> TextData | PromptData:
+    if options.prompts:
+        return _open_prompts(tokens, index, tokenizer, options, digest)
     documents = _open_documents(tokens)
     summary = _read_summary(tokens)
     is_packed, length = _choose_packing(summary, options)
-    warnings = summary.warnings
     kind = PairSamples if options.pairs else Samples
     sources = map_array(tokens / "locations", "<i8").reshape(-1, 3), [*summary.files]
     train, validation = (
         kind(documents, RaggedArray(index / name, np.int64), length, *sources) for name in ("train", "validation")
     )
-    counts = Counts(
-        records=summary.records,
-        documents=summary.documents,
-        tokens=summary.tokens,
-        trained_tokens=summary.trained_tokens,
-        truncated=warnings.get("text_truncated", 0),
-        dropped=warnings.get("text_dropped_long", 0) + warnings.get("text_dropped_empty", 0),
-        train_samples=len(train),
-        validation_samples=len(validation),
-        length=length,
-        skipped=summary.skipped.count,
-    )
+    counts = _count_samples(summary, len(train), len(validation), length)
     notes = [Reason.of("text_summary", **asdict(counts)), *summary.describe_warnings(options.length)]
     if options.pack and not is_packed:
         notes.append(Reason.of("text_not_packed", samples=options.min_packed_samples))
@@ -314,6 +350,47 @@ def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: Te
         skipped=summary.skipped.numbers,
         is_corrected=summary.is_corrected,
         is_corrected_since_0_4=summary.is_corrected_since_0_4,
+    )
+
+
+def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> PromptData:
+    summary = _read_summary(tokens)
+    train, validation = (
+        PromptSamples(_open_documents(tokens), RaggedArray(index / name, np.int64).values, summary.columns)
+        for name in ("train", "validation")
+    )
+    counts = _count_samples(summary, len(train), len(validation), summary.longest)
+    columns = ", ".join(map(repr, summary.columns))
+    notes = [Reason.of("prompts_summary", **asdict(counts), columns=f"[{columns}]")]
+    notes += summary.describe_warnings(options.length)
+    if summary.is_template_replaced:
+        notes.append(Reason.of("text_template_replaced"))
+    stops = {*summary.stop_tokens.values(), *(read_eos_ids(tokenizer) if tokenizer else ())}
+    return PromptData(
+        train=train,
+        validation=validation or None,
+        digest=digest,
+        counts=counts,
+        chat_template=summary.chat_template,
+        stop_tokens=tuple(sorted(stops)),
+        notes=tuple(notes),
+        skipped=summary.skipped.numbers,
+        folder=tokenizer,
+    )
+
+
+def _count_samples(summary: Summary, train: int, validation: int, length: int) -> Counts:
+    return Counts(
+        records=summary.records,
+        documents=summary.documents,
+        tokens=summary.tokens,
+        trained_tokens=summary.trained_tokens,
+        truncated=summary.warnings.get("text_truncated", 0),
+        dropped=sum(summary.warnings.get(code, 0) for code in DROP_CODES),
+        train_samples=train,
+        validation_samples=validation,
+        length=length,
+        skipped=summary.skipped.count,
     )
 
 

@@ -75,10 +75,11 @@ class TextOptions:
     rename_columns: dict[str, str] = field(default_factory=dict)
     ignore_columns: tuple[str, ...] = ()
     skip_bad_records: bool = False
+    prompts: bool = False
 
     def map_columns(self) -> ColumnMap:
         """Return the mapping of a record's columns to the fields of the schemas."""
-        standard = PREFERENCE_FIELDS if self.pairs else FIELDS
+        standard = PREFERENCE_FIELDS if self.pairs or self.prompts else FIELDS
         renames = self.rename_columns
         return ColumnMap(renames, self.ignore_columns, standard | {"reasoning"} if renames else standard)
 
@@ -88,6 +89,7 @@ class TextOptions:
             "length": (type(self.length) is int and self.length >= 1, "1, 2, 3, ..."),
             "pack": (self.pack in (True, False), "true | false"),
             "pairs": (not (self.pairs and self.pack), "false, or pack=False"),
+            "prompts": (not (self.prompts and (self.pack or self.pairs)), "false, or pack=False and pairs=False"),
             "min_packed_samples": (type(self.min_packed_samples) is int, "0, 1, 2, ..."),
             "validation": (type(self.validation) in (int, float) and 0 <= self.validation < 1, "0 <= validation < 1"),
             "rename_columns": (_are_names(chain(*self.rename_columns.items())), '{"old name": "new name", ...}'),
@@ -128,6 +130,8 @@ class Summary:
     joined_fields: list[str] = field(default_factory=list)
     copied_answers: dict[str, CopiedAnswers] = field(default_factory=dict)
     """By file name."""
+    columns: list[str] = field(default_factory=list)
+    """The fields that reward functions get with each prompt."""
 
     def count_record(self, record: Record) -> None:
         """Count a record and its warnings."""
@@ -212,11 +216,11 @@ class DocumentEncoder(ExitStack):
             reported = None
             for record, tokens in self._encode_files(paths, limit):
                 if is_validation:
-                    if record is not reported and hash_document(tokens) in trained:
+                    if record is not reported and hash_document(tokens, self._options) in trained:
                         self.summary.warn("text_validation_overlap", record)
                         reported = record
                 elif validation:
-                    trained.add(hash_document(tokens))
+                    trained.add(hash_document(tokens, self._options))
                 yield record, tokens
             if self.summary.documents == before:
                 why = self.summary.describe_warnings(self._options.length)
@@ -229,7 +233,6 @@ class DocumentEncoder(ExitStack):
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
         summary = self.summary
-        length = self._options.length
         before = self.summary.documents
         for path in paths:
             previous = None
@@ -246,16 +249,23 @@ class DocumentEncoder(ExitStack):
                 if record is not previous:
                     summary.count_record(record)
                 previous = record
-                sequences = document if isinstance(document, tuple) else (document,)
-                if self._options.vocab_size is not None:
-                    for tokens in sequences:
-                        self._check_ids(record, unmask(tokens))
-                if summary.count_document(record, sequences, length):
-                    kept = [tokens[: length + 1] for tokens in sequences]
-                    yield record, join_pair(*kept) if self._options.pairs else kept[0]
+                stored = self._keep_document(record, document if isinstance(document, tuple) else (document,))
+                if stored is not None:
+                    yield record, stored
             else:
                 if first_error and previous is None:
                     raise ProgramError(Reason.of("text_all_skipped", file=path.name, why=first_error))
+
+    def _keep_document(self, record: Record, sequences: Sequence[Tokens]) -> Tokens | None:
+        """Count a document, and return its stored form, or None if it is dropped."""
+        length = self._options.length
+        if self._options.vocab_size is not None:
+            for tokens in sequences:
+                self._check_ids(record, unmask(tokens))
+        if not self.summary.count_document(record, sequences, length):
+            return None
+        kept = [tokens[: length + 1] for tokens in sequences]
+        return join_pair(*kept) if self._options.pairs else kept[0]
 
     def _skip_record(self, record: Record, error: ProgramError) -> None:
         if not self._options.skip_bad_records:
@@ -266,10 +276,11 @@ class DocumentEncoder(ExitStack):
         self.summary.is_corrected_since_0_4 |= "text_template_omits" in kinds_in(Reason.from_error(error))
 
     def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
+        needs_records = self._options.pairs or self._options.prompts
         match detect_format(path, self._columns.fields):
-            case "npy" if not self._options.pairs:
+            case "npy" if not needs_records:
                 yield from self._read_array(path)
-            case "text" if not self._options.pairs:
+            case "text" if not needs_records:
                 with reading(path):
                     record = Record({}, path.name, 1)
                     if has_tabbed_rows(path):
@@ -297,6 +308,9 @@ class DocumentEncoder(ExitStack):
             raise record.error
         self._columns.apply(record)
         record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
+        return self._prepare_fields(record)
+
+    def _prepare_fields(self, record: Record) -> Task[Document]:
         if self._options.pairs:
             return self._prepare_pair(record)
         if record.get("input_ids") not in (None, ""):
@@ -443,8 +457,9 @@ class DocumentEncoder(ExitStack):
         return np.asarray(ids, np.int32)
 
 
-def hash_document(tokens: Tokens) -> int:
-    """Return a hash of the token ids, whichever of them are trained on."""
+def hash_document(document: Tokens, options: TextOptions) -> int:
+    """Return a hash of the token ids, whichever of them are trained on, and whatever a prompt's columns are."""
+    tokens = split_pair(document)[0] if options.prompts else document
     return xxhash.xxh3_64_intdigest(unmask(tokens).tobytes())
 
 

@@ -9,7 +9,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.program import Context, Files
 from workers.text.columns import ColumnMap
-from workers.text.dataset import TextData, digest_record_options, load_dataset
+from workers.text.dataset import PromptData, TextData, digest_record_options, load_dataset
 from workers.text.documents import TextOptions
 from workers.text.readers.files import scan_file
 from workers.text.readers.record import Record
@@ -17,7 +17,9 @@ from workers.text.skipping import SkippedRecords, is_bad_record
 from workers.text.templates import is_template_file
 
 
-def load_for_program(context: Context, files: Files, tokenizer: Any, options: TextOptions, held_out: Files) -> TextData:
+def load_for_program(
+    context: Context, files: Files, tokenizer: Any, options: TextOptions, held_out: Files
+) -> TextData | PromptData:
     """Load a dataset from a program's files."""
     if options.template and is_template_file(options.template):
         options = replace(options, template=str(_resolve_path(context, options.template)))
@@ -62,7 +64,7 @@ def read_records(
         notes += [note for note in skipped.describe(total) if note not in notes]
 
 
-def list_data_marks(options: TextOptions, data: TextData | None = None) -> list[str]:
+def list_data_marks(options: TextOptions, data: TextData | PromptData | None = None) -> list[str]:
     """Return the additions to the digest of the job's data, which covers only some samples and could miss these."""
     digest = digest_record_options(options)
     marks = [f"record options {digest}"] if digest else []

@@ -152,8 +152,8 @@ def _parse_pair(record: Record) -> list[Message]:
     if answer not in record and all(record.keys() & names for names in PAIR_FIELDS):
         raise ProgramError(Reason.of("text_pair_unexpected", where=record.location))
     messages = parse_prompt(record, prompt)
-    is_chat = _holds_messages(record[prompt], may_be_serialized=True)
-    if _holds_messages(record.require(answer), may_be_serialized=is_chat):
+    is_chat = holds_messages(record[prompt], may_be_serialized=True)
+    if holds_messages(record.require(answer), may_be_serialized=is_chat):
         return messages + parse_messages(record, answer)
     return [*messages, {"role": "assistant", "content": _format_reasoning(record) + record.text(answer)}]
 
@@ -172,7 +172,7 @@ def parse_prompt(record: Record, field: str) -> list[Message]:
         record[field] = request["messages"]
         if request.get("tools"):
             record["tools"] = request["tools"]
-    if _holds_messages(record.require(field), may_be_serialized=True):
+    if holds_messages(record.require(field), may_be_serialized=True):
         return mask_answers(parse_messages(record, field))
     prompts = _list_filled(record, (field,)) if field == "problem" else _select_prompts(record)
     texts = [text for names in (prompts, _list_filled(record, INPUT_FIELDS)) for text in _read_synonyms(record, names)]
@@ -254,13 +254,13 @@ def _select_pair(record: Record) -> tuple[str, str]:
     return prompt, _select_field(record, ANSWER_FIELDS, default)
 
 
-def _holds_messages(value: Any, may_be_serialized: bool) -> bool:
+def holds_messages(value: Any, may_be_serialized: bool) -> bool:
     """Return whether a value is a list of messages. A table stores such a list as a string."""
     if may_be_serialized and isinstance(value, str) and SERIALIZED_OBJECTS.match(value):
         items = deserialize(value)
         if items is value:  # a damaged list is reported, not trained on as text
             return bool(PRINTED_MESSAGES.fullmatch(value))
-        return _holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
+        return holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 

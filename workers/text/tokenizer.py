@@ -113,6 +113,10 @@ class Tokenizer:
             tokens[first:last] = ids[first:last]
         return tokens
 
+    def add_prefix(self, ids: list[int]) -> list[int]:
+        """Return the tokens of a plain text with BOS, unless it has it or the tokenizer adds none."""
+        return ids if ids[: len(self.prefix)] == self.prefix else self.prefix + ids
+
     def find_id(self, token: str) -> int | None:
         """Return the id of a token, or None if the vocabulary lacks it."""
         found: int | None = self._backend.token_to_id(token)

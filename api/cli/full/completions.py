@@ -22,8 +22,8 @@ from workers.common.wire.hub_access import read_hub_access
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import CausalModel, Completion
 from workers.inference.folder import is_model_folder, locate_base, locate_model
-from workers.inference.prompts import VARIABLES_FIELD, Prompt, describe_prompts
 from workers.inference.sampling import TokenSampling, read_generation_config
+from workers.text.prompts import VARIABLES_FIELD, Prompt, describe_prompts
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.tokens import GENERATION_CONFIG
 from workers.weights.pretrained.hub import HUB_ID, ModelSource

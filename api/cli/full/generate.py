@@ -79,7 +79,7 @@ def generate(
 ) -> None:
     """Answer a file of prompts with a fine-tuned model on this machine's CPU."""
     from api.cli.full import completions  # deferred to keep CLI startup fast
-    from workers.inference.prompts import read_prompts
+    from workers.text.prompts import read_prompts
 
     options = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k, "top_p": top_p}
     options |= {"repetition_penalty": repetition_penalty, "seed": seed}

@@ -4,11 +4,11 @@ import pytest
 
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import chat, list_codes, write_records
-from workers.inference.prompts import describe_prompts, read_prompts
 from workers.text.copied_answers import contains_answer
 from workers.text.dataset import TextOptions, preview
 from workers.text.documents import DocumentEncoder
 from workers.text.preferences import parse_preference
+from workers.text.prompts import describe_prompts, read_prompts
 from workers.text.readers.record import Record
 from workers.text.schemas import parse_record
 

@@ -19,7 +19,7 @@ from workers.common.errors import ProgramError
 from workers.common.wire.hub_access import read_hub_access
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.folder import ModelFiles, locate_model
-from workers.inference.prompts import Prompt
+from workers.text.prompts import Prompt
 from workers.text.tokenizer import Tokenizer
 from workers.weights.dtypes import read_array
 from workers.weights.huggingface.adapter import PREFIX, read_adapter

@@ -19,8 +19,8 @@ from workers.inference import process
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion, generate_tokens
 from workers.inference.folder import ModelFiles
-from workers.inference.prompts import Prompt, read_evaluation_prompts, read_prompts
 from workers.inference.sampling import TokenSampling
+from workers.text.prompts import Prompt, read_evaluation_prompts, read_prompts
 
 USER = {"role": "user", "content": "你好, a"}
 

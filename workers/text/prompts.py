@@ -1,7 +1,7 @@
-"""Reading of prompts, in the formats and schemas of the training data."""
+"""Reading and rendering of prompts, in the formats and schemas of the training data."""
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -17,6 +17,7 @@ from workers.text.loss_flags import collect_unused_fields
 from workers.text.preferences import PAIR_FIELDS, PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.files import read_file
 from workers.text.readers.record import Record, find_field
+from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import Message
 
 PROMPT_FIELDS = (*schemas.PROMPT_FIELDS, "problem", "input")
@@ -37,11 +38,21 @@ class Prompt:
     """The record's fields that are neither in the prompt nor an answer."""
     record: Record | None = field(default=None, compare=False, repr=False)
     """The record that it was read from."""
+    answer: str | None = field(default=None, compare=False)
+    """The answer with which the record's conversation ended."""
+    is_string: bool = field(default=False, compare=False)
+    """Whether the record gave the last message as a string, instead of a list of messages."""
 
     @property
     def text(self) -> str:
         """The last message."""
         return str(self.messages[-1]["content"])
+
+    def render(self, sandbox: TemplateSandbox, options: Mapping[str, Any] | None = None) -> str:
+        """Return the text that precedes the answer. `options` override the prompt's template variables."""
+        conversation = {"messages": self.messages, "tools": self.tools, "add_generation_prompt": True}
+        [text] = sandbox.render({**self.variables, **(options or {}), **conversation})
+        return text.replace(GENERATION_START, "").replace(GENERATION_END, "")
 
     def with_system(self, text: str | None) -> "Prompt":
         """Return the prompt with another system message, unless `text` is None."""
@@ -51,7 +62,7 @@ class Prompt:
 
 def read_prompts(path: Path, limit: int | None = None) -> list[Prompt]:
     """Return the first prompts of a file. A text file has one per line. Raises ProgramError."""
-    return [_parse_prompt(record) for record in islice(read_file(path, PREFERENCE_FIELDS), limit)]
+    return [parse_prompt(record) for record in islice(read_file(path, PREFERENCE_FIELDS), limit)]
 
 
 def read_evaluation_prompts(path: Path) -> list[Prompt]:
@@ -82,15 +93,18 @@ def _list_names(names: Iterable[object]) -> str:
     return ", ".join(map(str, dict.fromkeys(names)))
 
 
-def _parse_prompt(record: Record) -> Prompt:
+def parse_prompt(record: Record) -> Prompt:
     """Return a record's conversation without its final answer."""
     messages: list[Message] = []
+    is_string = False
     if name := find_field(record, schemas.CONVERSATION_FIELDS):
         messages = schemas.parse_messages(record, name)
     elif name := find_field(record, PROMPT_FIELDS):
         messages = schemas.parse_history(record) + schemas.parse_prompt(record, name)
+        is_string = not schemas.holds_messages(record[name], may_be_serialized=True)
     elif find_field(record, ("text",)):
         messages = [{"role": "user", "content": record.text("text")}]
+        is_string = True
     elif all(find_field(record, names) for names in PAIR_FIELDS):
         with suppress(ProgramError):  # its advice is about training
             messages = parse_preference(record, is_plain=False)[0].messages
@@ -98,6 +112,7 @@ def _parse_prompt(record: Record) -> Prompt:
     has_answer = bool(messages) and messages[-1]["role"] == "assistant"
     is_copied = has_answer and ends_with_copy(messages)
     record.has_copied_answer = is_copied or any(contains_answer(messages, answer) for answer in answers)
+    answer = messages[-1]["content"] if has_answer else None
     while messages and messages[-1]["role"] == "assistant":
         messages.pop()
     if not any(message["role"] == "user" for message in messages):
@@ -106,7 +121,7 @@ def _parse_prompt(record: Record) -> Prompt:
     variables = _parse_variables(record)
     collect_unused_fields(record)
     ignored = tuple(name for name in record.ignored if name in record and name not in ANSWER_FIELDS)
-    return Prompt(conversation.messages, conversation.tools, variables, ignored, record)
+    return Prompt(conversation.messages, conversation.tools, variables, ignored, record, answer, is_string)
 
 
 def _parse_variables(record: Record) -> dict[str, Any]:
