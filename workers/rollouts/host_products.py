@@ -5,16 +5,47 @@ from mindspore import Tensor
 
 from workers.compute.cells.half_storage import get_storage, has_half_storage, upcast_to_tensor
 from workers.compute.device.arrays import to_host, view_tensor
+from workers.compute.internals.matmul_kernel import (
+    MIN_UPCAST_WIDTH,
+    Problem,
+    can_multiply,
+    find_upcasting_primitive,
+    get_primitive,
+)
 from workers.numerics.state import Array
+from workers.numerics.upcasting import upcast
+
+MAX_OUTPUTS = 4096
+"""An output head is multiplied in parts, which bounds the time to verify a kernel and the memory of an upcast."""
 
 
 def read_weight(weight: Tensor) -> Array:
-    """Return the values of a weight for `multiply`, or of any other tensor."""
-    if not has_half_storage(weight):
-        return to_host(view_tensor(weight))
-    return to_host(view_tensor(upcast_to_tensor(view_tensor(get_storage(weight)))))
+    """Return the values of a weight for `multiply`, or of any other tensor.
+
+    A half-stored weight stays in bfloat16 if oneDNN can read that. Otherwise, it is upcast for the whole rollout.
+    """
+    stored = view_tensor(get_storage(weight))
+    is_readable = stored.dtype.name == "bfloat16" and _reads_bfloat16()
+    if has_half_storage(weight) and not is_readable:
+        return to_host(view_tensor(upcast_to_tensor(stored)))
+    return to_host(stored)
 
 
 def multiply(x: Array, weight: Array) -> Array:
-    """Return x Wᵀ. For few rows, OpenBLAS is faster with the weight as its left operand."""
-    return np.ascontiguousarray((weight @ x.T).T)
+    """Return x Wᵀ. The result does not depend on the type in which the weight is stored."""
+    if not can_multiply():  # for few rows, OpenBLAS is faster with the weight as its left operand
+        return np.ascontiguousarray((weight @ x.T).T)
+    if len(weight) > 2 * MAX_OUTPUTS:
+        return np.hstack([multiply(x, weight[at : at + MAX_OUTPUTS]) for at in range(0, len(weight), MAX_OUTPUTS)])
+    problem = Problem(x.shape, weight.shape, False, True)
+    primitive = get_primitive(problem) if weight.dtype == np.float32 else find_upcasting_primitive(problem)
+    if primitive is None:
+        return multiply(x, upcast(weight, "bfloat16"))
+    product = np.empty(problem.result, np.float32)
+    primitive.run(np.ascontiguousarray(x), weight, product)
+    return product
+
+
+def _reads_bfloat16() -> bool:
+    shape = MIN_UPCAST_WIDTH, MIN_UPCAST_WIDTH
+    return can_multiply() and find_upcasting_primitive(Problem(shape, shape, False, True)) is not None

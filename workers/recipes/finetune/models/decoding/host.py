@@ -48,9 +48,11 @@ class HostCache(Cache):
         return outputs.reshape(rows, -1, count, cell.size).swapaxes(1, 2).reshape(rows * count, -1)
 
     def _rotate(self, heads: Array, rotary: Any) -> Array:
-        positions = self.list_positions()
-        turned = (heads.reshape(-1, heads.shape[3]) @ rotary.rotate_half).reshape(heads.shape)
-        return heads * rotary.cos[0, positions, None] + turned * rotary.sin[0, positions, None]
+        if (name := ("rotary", self.window)) not in self.shared:  # layers with one window have the same tables
+            cos, sin = (table.asnumpy()[0, self.list_positions(), None] for table in (rotary.cos, rotary.sin))
+            self.shared[name] = cos, sin, rotary.rotate_half.asnumpy()
+        cos, sin, rotate_half = self.shared[name]
+        return heads * cos + (heads.reshape(-1, heads.shape[3]) @ rotate_half).reshape(heads.shape) * sin
 
     def _append(self, key: int, keys: Array, values: Array) -> Array:
         rows, groups, _, size = keys.shape
