@@ -56,6 +56,8 @@ from .responses import (
     Rank,
     Relative,
     Result,
+    Rollout,
+    SampledCompletion,
     Source,
     Stretch,
     Strike,
@@ -171,6 +173,8 @@ __all__ = [
     "Retention",
     "RetentionLimits",
     "RetentionRule",
+    "Rollout",
+    "SampledCompletion",
     "SchedulerSettings",
     "Secret",
     "Source",
@@ -508,6 +512,8 @@ class Client(
     def rows(self, job: str, part: Literal["epochs"]) -> list[Epoch]: ...
     @overload
     def rows(self, job: str, part: Literal["answers"], **query: Any) -> list[Answers]: ...
+    @overload
+    def rows(self, job: str, part: Literal["rollouts"], **query: Any) -> list[Rollout]: ...
     @overload
     def rows(self, job: str, part: Literal["sources"]) -> list[Source]: ...
     @overload

@@ -20,6 +20,7 @@ Part = Literal[
     "checkpoints",
     "epochs",
     "answers",
+    "rollouts",
     "sources",
     "relatives",
 ]
@@ -495,6 +496,31 @@ class Answers(TypedDict):
     answers: list[Answer]
     error: str
     """Why answers are missing. Empty if none are."""
+    error_parts: SentenceParts | None
+
+
+class SampledCompletion(TypedDict):
+    """A completion that a step has sampled and trained on."""
+
+    text: str
+    tokens: int
+    is_truncated: bool
+    """Whether the token limit ended the completion."""
+    rewards: dict[str, float | None]
+    """The reward of each function, before its weight. None if the function gave none, failed or timed out."""
+    advantage: float
+    """The weighted reward relative to those of the prompt's other completions. 0 in a job without rewards."""
+
+
+class Rollout(TypedDict):
+    """The first prompt of a step, and its group of completions."""
+
+    step: int
+    prompt: str
+    """The last message of the prompt."""
+    completions: list[SampledCompletion]
+    error: str
+    """Why the completions are missing. Empty if they are not."""
     error_parts: SentenceParts | None
 
 

@@ -17,6 +17,7 @@ from api.cli.render import (
     format_duration,
     format_step,
     sanitize,
+    select_main_metric,
     stale_warning,
     to_local_time,
     with_code,
@@ -37,6 +38,7 @@ METRIC_PRIORITY = {
     "token_budget": 3,
 }
 """The progress bar shows the metrics with the lowest values. The program's own metrics have 0."""
+REWARD_PRIORITY = METRIC_PRIORITY | {"reward": -5, "eval_reward": -4, "completion_length": -3, "loss": 2}
 DRILL_POLL_SECONDS = 1.0
 REFRESH_SECONDS = 5.0
 """Refresh interval for an unchanged job, which reveals a controller outage."""
@@ -166,7 +168,8 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     items += [f"{prefix}{state}" for state in sorted(set(states))]
     if job.get("seconds_left") is not None and job["phase"] not in TERMINAL_PHASES:
         items.append(f"{format_duration(job.get('seconds_left'))} left")
-    metrics = sorted(decode_latest_metrics(job).items(), key=lambda item: (METRIC_PRIORITY.get(item[0], 0), item[0]))
+    priority = REWARD_PRIORITY if select_main_metric(job) == "reward" else METRIC_PRIORITY
+    metrics = sorted(decode_latest_metrics(job).items(), key=lambda item: (priority.get(item[0], 0), item[0]))
     return items + [f"{name} {format_cell(value)}" for name, value in metrics[:3]]
 
 

@@ -6,6 +6,7 @@ import sys
 import time
 import warnings
 import webbrowser
+from collections.abc import Iterable, Iterator
 from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -16,6 +17,7 @@ from rich.live import Live
 
 from api.cli.render import (
     PAUSED,
+    REWARD_METRICS,
     SUSPENDED,
     decode_floats,
     decode_latest_metrics,
@@ -29,7 +31,9 @@ from api.cli.render import (
     metric_row,
     node_row,
     rank_row,
+    rollout_lines,
     sanitize,
+    select_metric_columns,
     select_ownership_columns,
     source_row,
     table,
@@ -53,11 +57,12 @@ from api.client import Client
 from api.connection import MusterError, drop_none
 from api.csv_text import format_csv
 from api.installation import IS_FULL
-from api.responses import TERMINAL_PHASES
+from api.responses import TERMINAL_PHASES, Rollout
 
 JOB_COLUMNS = "id name {ownership} phase ranks step"
-TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"
+TOP_COLUMNS = "id name phase ranks step steps/s left"
 CSV_COLUMNS = ("name", "step", "value", "generation")
+COMPLETION_COLUMNS = ("step", "prompt", "completion", "tokens", "is_truncated", "advantage")
 LOG_TAIL_LINES = 100
 LOG_POLL_SECONDS = 0.5
 MAX_LINES = 10_000
@@ -70,6 +75,7 @@ POINTS = 40
 RESERVED_COLUMNS = 56
 """Width of the columns beside a sparkline."""
 CSV_PAGE_POINTS = 50_000
+CSV_PAGE_ROLLOUTS = 100
 LOADERS = {"hf": "transformers", "peft": "peft"}
 """The library that loads each export format."""
 
@@ -117,7 +123,7 @@ def jobs(
     for name in query["column"]:
         if matches and all(job.get("columns", {}).get(name) is None for job in matches):
             err.print(f"note: no listed job has {sanitize(name)}; `muster status JOB --json` shows a job's names")
-    show(matches, [*columns.split(), *(chosen or ["loss", "age", "reason"])], as_json, job_row)
+    show(matches, [*columns.split(), *(chosen or [*select_metric_columns(matches), "age", "reason"])], as_json, job_row)
 
 
 @command
@@ -252,12 +258,23 @@ def _print_lines(rows: list[Any], as_json: bool) -> None:
 def metrics(
     job: Job,
     name: Annotated[str | None, typer.Option(help="filter by metric name")] = None,
-    csv: Annotated[bool, typer.Option(help="print every point as CSV")] = False,
+    csv: Annotated[bool, typer.Option(help="print every point, or every step's completions, as CSV")] = False,
+    completions: Annotated[
+        bool, typer.Option("--completions", help="show a step's sample completions and their rewards instead")
+    ] = False,
+    step: Annotated[int | None, typer.Option(min=1, help="the step of --completions (default: the latest)")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Show each metric's latest value, range and sparkline."""
+    if completions and name:
+        raise ValueError(f"--completions cannot be combined with --name {name}; remove one")
+    if step and not completions:
+        raise ValueError(f"--step {step} selects sample completions; add --completions")
     wanted = drop_none(name=name)
     client = connect()
+    if completions:
+        _show_completions(client, job, step, csv, as_json)
+        return
     if csv:
         _print_csv(client, job, wanted)
         return
@@ -270,6 +287,7 @@ def metrics(
     for row in buckets:
         series.setdefault(row["name"], []).append(row)
     rows = [metric_row(aggregates, latest) for aggregates in series.values()]
+    rows.sort(key=lambda row: (*REWARD_METRICS, row["metric"]).index(row["metric"]))
     show(buckets if as_json else rows, "metric step last min max curve", as_json)
 
 
@@ -284,6 +302,43 @@ def _print_csv(client: Client, job: str, wanted: dict[str, str]) -> None:
         cells = ([row.get(column) for column in CSV_COLUMNS] for row in map(decode_floats, complete))
         sys.stdout.write(format_csv(cells, "\n"))
         rows = client.rows(job, "metrics", after=complete[-1]["step"], limit=CSV_PAGE_POINTS, **wanted)
+
+
+def _show_completions(client: Client, job: str, step: int | None, csv: bool, as_json: bool) -> None:
+    rows = client.rows(job, "rollouts", after=(step or 1) - 1, tail=not (step or csv), limit=1)
+    if not rows or step not in (None, rows[0]["step"]):
+        which = f" of step {step}" if step else ""
+        raise ValueError(f"job {job} has no sample completions{which}; only committed steps of on-policy jobs have any")
+    if csv:
+        _print_completions_csv(rows if step else _read_rollouts(client, job))
+    elif as_json:
+        print_json(rows)
+    elif rows[0]["error"]:
+        raise ValueError(rows[0]["error"])
+    else:
+        out.print("\n".join(rollout_lines(rows[0])), highlight=False)
+
+
+def _read_rollouts(client: Client, job: str) -> Iterator[Rollout]:
+    after = 0
+    while page := client.rows(job, "rollouts", after=after, limit=CSV_PAGE_ROLLOUTS):
+        yield from page
+        after = page[-1]["step"]
+
+
+def _print_completions_csv(rollouts: Iterable[Rollout]) -> None:
+    names: list[str] | None = None
+    for rollout in rollouts:
+        if rollout["error"]:
+            err.print(f"warning: {rollout['error']}")
+        for each in rollout["completions"]:
+            if names is None:
+                names = list(each["rewards"])
+                header = [*COMPLETION_COLUMNS, *(f"rewards/{sanitize(name)}" for name in names)]
+                sys.stdout.write(format_csv([header], "\n"))
+            texts = map(sanitize, (rollout["prompt"], each["text"]))
+            numbers = [each["tokens"], each["is_truncated"], each["advantage"], *map(each["rewards"].get, names)]
+            sys.stdout.write(format_csv([[rollout["step"], *texts, *numbers]], "\n"))
 
 
 @command
@@ -362,8 +417,9 @@ def top() -> None:
     with Live(console=out, screen=out.is_terminal, auto_refresh=False) as live:
         while True:
             rows = [job_row(job) for job in client.jobs(phase=ACTIVE_PHASES)]
+            columns = [*TOP_COLUMNS.split(), *select_metric_columns(rows), "reason"]
             nodes = [node_row(node) for node in client.nodes()]
             node_table = table(nodes, ["name", "is_alive", "closed", "total", "ranks"])
-            live.update(Group(node_table, table(rows, TOP_COLUMNS.split())))
+            live.update(Group(node_table, table(rows, columns)))
             live.refresh()
             time.sleep(TOP_REFRESH_SECONDS)

@@ -30,6 +30,8 @@ MAX_JOBS_NAMED = 5
 MAX_STATUS_METRICS = 50
 STANDARD_METRICS = ("loss", "eval_loss", "gradient_norm", "learning_rate")
 """A status shows these, however many metrics the job has."""
+REWARD_METRICS = ("reward", "eval_reward")
+"""A status shows these first, on a line of their own."""
 UNTRUNCATED_WIDTH = 24
 """Width up to which a cell is never truncated, in characters."""
 MIN_WRAP_WIDTH = 12
@@ -242,6 +244,16 @@ def decode_latest_metrics(job: Json) -> dict[str, float | None]:
     return {**job.get("metrics", {}), **non_finite}
 
 
+def select_main_metric(job: Json) -> str:
+    """Return the metric that shows whether a job is learning. A policy loss stays near 0 either way."""
+    return "reward" if "reward" in job.get("metrics", ()) else "loss"
+
+
+def select_metric_columns(jobs: list[Json]) -> list[str]:
+    """Return the main metrics of these jobs."""
+    return sorted({select_main_metric(job) for job in jobs if job.get("metrics")}, reverse=True) or ["loss"]
+
+
 def metric_row(buckets: list[Json], latest: dict[str, float | None]) -> Json:
     """Format the buckets of one metric as a table row."""
     buckets = [decode_floats(bucket) for bucket in buckets]
@@ -279,6 +291,22 @@ def sparkline(values: list[float | None]) -> str:
     return "".join(map(draw, values))
 
 
+def rollout_lines(rollout: Json) -> Iterator[str]:
+    """Format a step's prompt and its completions, the best first. Quoting keeps their text apart from the rewards."""
+    yield f"step {rollout['step']}  prompt"
+    yield _quote_text(rollout["prompt"])
+    for completion in sorted(rollout["completions"], key=lambda each: -each["advantage"]):
+        facts = [f"{format_cell(name)} {format_cell(value)}" for name, value in completion["rewards"].items()]
+        facts += [f"advantage {completion['advantage']:+.3g}"] if facts else []
+        facts.append(f"tokens {completion['tokens']}{' (truncated)' if completion['is_truncated'] else ''}")
+        yield "\n" + "  ".join(facts)
+        yield _quote_text(completion["text"])
+
+
+def _quote_text(text: str) -> str:
+    return "\n".join(f"  | {line}" for line in sanitize(text.replace("\r\n", "\n")).split("\n"))
+
+
 def log_line(row: Json) -> str:
     """Return a line of a rank's output, with its time and rank before it."""
     rank = "?" if row["rank"] is None else row["rank"]
@@ -304,13 +332,14 @@ def job_row(job: Json) -> Json:
     reason = job["reason"].partition("\n")[0]
     if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
         reason = reason.partition(f"; {Reason.of('free', rooms='')}")[0]
+    main_metric = select_main_metric(job)
     return job | {
         "step": format_step(job),
         "reason": reason,
         "phase": display_phase(job),
         "steps/s": job.get("steps_per_second"),
         "left": format_duration(job.get("seconds_left")),
-        "loss": decode_latest_metrics(job).get("loss"),
+        main_metric: decode_latest_metrics(job).get(main_metric),
         "age": format_duration(_seconds_since(job["created"])),
         "labels": job.get("spec", {}).get("labels") or None,
         "note": job.get("note") or None,
@@ -438,12 +467,22 @@ def _format_metrics(job: Json, sources: Sequence[Json]) -> list[str]:
         if 0 < (metrics.get("mfu") or 0) <= 1:  # a program's own metric of this name may be a percentage already
             parts.append(f"MFU {metrics.pop('mfu'):.1%}")
         lines.append("  ".join(parts))
+    if "reward" in metrics:
+        lines.append(_take_rewards(metrics, job["result"] or {}))
     shown = sorted(metrics, key=lambda name: (name not in STANDARD_METRICS, "/" in name, name))[:MAX_STATUS_METRICS]
     if shown:
         lines.append("  ".join(f"{name} {format_cell(metrics[name])}" for name in sorted(shown)))
     if len(metrics) > len(shown):
         lines.append(f"and {len(metrics) - len(shown):,} more metrics, which `muster metrics {job['id']}` lists")
+    if {"completion_length", "truncated_fraction"} <= metrics.keys():
+        lines.append(f"`muster metrics {job['id']} --completions` shows sample completions")
     return lines
+
+
+def _take_rewards(metrics: dict[str, float | None], result: Json) -> str:
+    """Remove the mean rewards from `metrics`, and format them. The final evaluation may be only in the result."""
+    rewards = {name: metrics.pop(name) for name in REWARD_METRICS if name in metrics} | result.get("evaluation", {})
+    return "  ".join(f"{name} {format_cell(rewards[name])}" for name in REWARD_METRICS if name in rewards)
 
 
 def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
@@ -512,11 +551,13 @@ def format_epoch(job: Json) -> str:
 
 def result_text(done: Json) -> str:
     """Format the result of a local run."""
-    metrics = "  ".join(f"{name} {format_cell(value)}" for name, value in sorted(done["metrics"].items()))
+    latest = dict(done["metrics"])
+    rewards = _take_rewards(latest, done) if "reward" in latest else ""
+    metrics = "  ".join(f"{name} {format_cell(value)}" for name, value in sorted(latest.items()))
     numbers = (
         f"step {done['steps']}  samples {done['samples']}  ranks {done['ranks']}  {format_duration(done['seconds'])}"
     )
-    return sanitize("\n".join([numbers, *filter(None, [metrics]), *_format_result(done)]))
+    return sanitize("\n".join([numbers, *filter(None, [rewards, metrics]), *_format_result(done)]))
 
 
 def summarize_trace(events: list[Json]) -> list[Json]:

@@ -13,6 +13,7 @@ from service.store.logs import Wanted
 from service.store.metrics import Series, split_non_finite
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.storage.completions import list_completions
+from workers.common.storage.rollouts import STEP_METRIC, list_shown_groups
 
 router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
@@ -144,3 +145,22 @@ def answers(
     """List the model's answers to the job's evaluation prompts, with one row per evaluation."""
     back.queries.etag(job)  # raises for an unknown job
     return Rows(items=list_completions(back.storage, job, after, limit))
+
+
+@router.get("/v1/jobs/{job}/rollouts")
+def rollouts(
+    job: str,
+    back: Back,
+    after: Annotated[int, Query(ge=0, lt=MAX_NUMBER, description="return steps after this one")] = 0,
+    tail: Annotated[bool, Query(description="return the last steps")] = False,
+    limit: Annotated[int, Query(ge=1, le=100)] = 10,
+) -> Rows:
+    """List each committed step's first prompt, with its sampled completions and their rewards.
+
+    A page of long completions may have fewer rows than `limit`. Only an empty page is the end.
+    """
+    # Unlike the job's step, its metrics are rewound after a failed audit.
+    buckets = back.queries.metrics(job, Series(STEP_METRIC, after, buckets=1))
+    steps = range(buckets[0]["first"], buckets[-1]["step"] + 1) if buckets else range(0)
+    order = -1 if tail else 1
+    return Rows(items=list_shown_groups(back.storage, job, steps[::order][:limit])[::order])

@@ -46,7 +46,7 @@ POLICIES = {
 JOB_READS = (
     "advice answers checkpoints drills epochs events export export/formats generations layouts logs metrics newcomers "
     "profiles profiles/{number} ranks stream weights diff fingerprints replays replay/inputs logs/download "
-    "sources relatives"
+    "sources relatives rollouts"
 )
 ROUTES = {
     "public": [

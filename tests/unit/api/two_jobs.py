@@ -20,10 +20,12 @@ from tests.unit.api.ended_jobs import execute
 from workers.common.messages.reason import Reason
 from workers.common.storage.completions import put_completions
 from workers.common.storage.lineage import survey_key
+from workers.common.storage.rollouts import STEP_METRIC, ShownCompletion, ShownGroup, put_shown_group
 from workers.common.wire.reports import Best, Record, Result, StepCounts, Verdict
 
 RECORDS = [
     Record("metric", 1, 1, "loss", 0.5),
+    Record("metric", 1, 1, STEP_METRIC, 0.0),
     *(Record("metric", 1, 1, f"{name}/web", 1.0) for name in ("source_share", "source_epochs", "eval_loss")),
     Record("epoch", 1, 1, "a digest", 0.0),
     Record("checkpoint", 1, 1, "", 1.0),
@@ -63,3 +65,5 @@ def add_two_jobs(made):
     made.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))
     answers = [{"prompt": "Q", "answer": "A", "is_truncated": False}]
     put_completions(made.backend.storage, "j1", 0, answers, Reason.of("answers_timeout", seconds=600))
+    completion = ShownCompletion("A", 2, False, {"exact": 1.0, "format": None}, 0.5)
+    put_shown_group(made.backend.storage, "j1", ShownGroup(1, "Q", [completion]))

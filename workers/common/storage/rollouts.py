@@ -1,9 +1,17 @@
 """Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see."""
 
+from collections.abc import Iterable
+
 import msgspec
 
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, folder
+
+STEP_METRIC = "truncated_fraction"
+"""Every step with rollouts reports this metric, so its points tell which of the stored groups are committed."""
+MAX_SHOWN_BYTES = 8 << 20
+"""The limit for one stored group, and the size at which a page of groups ends."""
 
 
 class Scores(msgspec.Struct, frozen=True):
@@ -75,10 +83,23 @@ def put_shown_group(storage: Storage, job: str, group: ShownGroup) -> None:
     storage.replace(_locate_group(job, group.step), [msgspec.json.encode(group)])
 
 
-def read_shown_group(storage: Storage, job: str, step: int) -> ShownGroup | None:
-    """Return the completions that users see of a step, if it has any."""
-    data = storage.read(_locate_group(job, step))
-    return None if data is None else msgspec.json.decode(data, type=ShownGroup)
+def list_shown_groups(storage: Storage, job: str, steps: Iterable[int]) -> list[Json]:
+    """Return a row for each of the first steps. The job's own code can write anything there, so each is validated."""
+    rows = []
+    size = 0
+    for step in steps:
+        data = storage.read_prefix(_locate_group(job, step), MAX_SHOWN_BYTES) or b""
+        error = NOTHING
+        try:
+            group = msgspec.json.decode(data, type=ShownGroup)
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            group = ShownGroup(step, "", [])
+            error = Reason.of("rollouts_unreadable", step=step, limit=MAX_SHOWN_BYTES >> 20)
+        rows.append(msgspec.to_builtins(group) | {"step": step, "error": str(error), "error_parts": error.parts})
+        size += len(data)
+        if size >= MAX_SHOWN_BYTES:
+            break
+    return rows
 
 
 def _locate_group(job: str, step: int) -> str:
