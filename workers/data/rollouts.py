@@ -12,6 +12,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.common.rewards import RewardSource
 from workers.common.wire.protocol import Monitor
 from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
@@ -50,14 +51,6 @@ class Policy(Protocol):
 
     def create_columns(self, completions: Sequence[Completion], advantages: Array) -> tuple[Array, ...]:
         """Return a micro-batch."""
-
-
-@dataclass(frozen=True, slots=True)
-class RewardSource:
-    """A function in a file, or a built-in one if there is no file."""
-
-    function: str
-    file: Path | None = None
 
 
 @dataclass(frozen=True)

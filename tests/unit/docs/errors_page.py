@@ -138,6 +138,8 @@ ERROR_SECTIONS = {
     "pretraining.json": "Pretraining: mixtures, requests and branches",
     "tokens.json": "Token files and tokenization",
     "inference.json": "Text generation",
+    "rollouts.json": "Rollouts",
+    "rewards.json": "Reward functions",
     "storage.json": "Storage, uploaded data and export",
     "requests.json": "Rejected API requests",
     "validation.json": "Invalid fields and spec warnings",

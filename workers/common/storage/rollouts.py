@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.rewards import Scores
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, folder
 
@@ -12,21 +13,6 @@ STEP_METRIC = "truncated_fraction"
 """Every step with rollouts reports this metric, so its points tell which of the stored groups are committed."""
 MAX_SHOWN_BYTES = 8 << 20
 """The limit for one stored group, and the size at which a page of groups ends."""
-
-
-class Scores(msgspec.Struct, frozen=True):
-    """What the reward functions have returned for a rollout batch. Files keep it, so fields may only be added."""
-
-    rewards: list[list[float | None]]
-    """For each completion, the reward of each function."""
-    failures: int = 0
-    """The rewards that are None because a function has raised an exception, crashed or timed out."""
-    error: str = ""
-    """The first such failure."""
-    metrics: dict[str, float] = {}
-    """The means of the values that the functions have passed to `log_metric`."""
-    error_parts: Json | None = None
-    """See `Reason.parts`."""
 
 
 class RewardRecord(msgspec.Struct, frozen=True):
