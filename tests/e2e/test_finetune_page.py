@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+import sqlalchemy as sa
 from playwright.sync_api import expect
 
 from service.clock import utc_now
@@ -10,13 +11,16 @@ from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.startup import describe_startup
 from service.control.state.job import Phase
 from service.control.state.observation import Node
+from service.store import tables
 from tests.e2e import served
 from tests.e2e.served import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
+from tests.unit.api.ended_jobs import end, execute, submit
+from tests.unit.api.test_rollouts import METRICS, store_steps
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.completions import put_completions
 from workers.common.wire.progress import Progress
-from workers.common.wire.reports import RankReport
+from workers.common.wire.reports import RankReport, Record
 
 pytestmark = pytest.mark.browser
 tabs = served.tabs
@@ -115,3 +119,31 @@ def test_the_job_page_shows_answers_as_text(site):
     assert_accessible(page, "answers")
     page.locator("#answers-step").select_option("0")
     expect(page.locator("#answers td")).to_have_text(["<i>Q</i>", "before"])
+
+
+def test_an_on_policy_job_leads_with_its_reward_and_shows_completions_by_step(site):
+    bench, open_page = site
+    job = submit(bench, name="grpo")
+    execute(bench, sa.update(tables.jobs).values(metrics=METRICS | {"eval_reward": 0.5}))
+    store_steps(bench, job, [1, 2])
+    bench.lead().bulk.keep(job, [Record("metric", 1, 2, "eval_reward", 0.5)], bench.now)
+    page = open_page("zh", f"/jobs/{job}")
+    prompt = page.locator("#rollouts-prompt")
+    expect(page.locator("#rollouts .completion")).to_have_text(["answer 2", "=1+1�]0;title�<b>[/b] exact 1"])
+    expect(page.locator("#rollouts li").last).to_contain_text("exact 0format –优势 -0.7")
+    expect(page.locator(".metrics span")).to_have_text(["奖励", "奖励（验证）"])
+    expect(page.locator("#charts .chart").first).to_have_attribute("aria-label", "奖励: grpo 0.25, grpo（验证） 0.5")
+    store_steps(bench, job, [3])
+    expect(prompt).to_have_text("<i>Q3</i>")
+    for typed, shown in (("1", "1"), ("99", "3"), ("2", "2")):
+        page.locator("#rollouts-step").fill(typed)
+        page.locator("#rollouts-step").press("Enter")
+        expect(prompt).to_have_text(f"<i>Q{shown}</i>")
+        expect(page.locator("#rollouts-step")).to_have_value(shown)
+    assert_accessible(page, "rollouts")
+    page.locator("#rollouts-latest").click()
+    expect(prompt).to_have_text("<i>Q3</i>")
+    page.locator(".brand").click()
+    expect(page.locator("#jobs th", has_text="metrics.")).to_have_text(["metrics.reward"])
+    end(bench, submit(bench), metrics={"loss": 2.5})
+    expect(page.locator("#jobs th", has_text="metrics.")).to_have_text(["metrics.reward", "metrics.loss"])

@@ -192,7 +192,7 @@ function markNonFinite(line, scale, ink) {
 /** Wrap hover text and strip HTML characters, since Plotly does neither. */
 const wrapText = (text) => text.replace(/[<>&]/g, " ").replace(/(.{40,60}?)([ ，；。])/g, "$1$2<br>");
 
-/** Return whether a line is one of the page's jobs, and not an ancestor or a source. */
+/** Return whether a line is one of the page's jobs, and not an ancestor, a source or a validation curve. */
 const isJobLine = (line) => !line.kind;
 const countJobs = (lines) => new Set(lines.filter(isJobLine).map(({ label }) => label)).size;
 
@@ -209,7 +209,7 @@ function showMarkerLegend(lines) {
 
 /** Return a single job's vertical lines, at membership changes and branch points, and the spans of its discarded steps. */
 function annotate(lines, scale) {
-  const line = lines.at(-1);
+  const line = lines.findLast(isJobLine) ?? lines.at(-1);
   const steps = [...lines.flatMap(({ marks }) => marks).filter((mark) => mark.first === undefined).map(({ step }) => step), ...(line.branchSteps ?? [])];
   return {
     lines: steps.length <= MAX_DRAWN_MARKS ? steps.map((step) => scale.of(line, step)) : [],
@@ -223,10 +223,10 @@ function dropManyMarks(line) {
 }
 
 /** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job.
- * A line with a `kind` is an "ancestor", which precedes its job's line, or a "source", which may have `branchSteps`. */
-export function drawCurves(metrics, titleOf = (name) => name) {
+ * A line with a `kind` is an "ancestor", which precedes its job's line, a "source", which may have `branchSteps`, or "validation". */
+export function drawCurves(metrics, titleOf = (name) => name, compare = compareMetrics) {
   const isComparison = countJobs(Object.values(metrics).flat()) > 1;
-  const ordered = Object.entries(metrics).sort(([one], [other]) => compareMetrics(one, other));
+  const ordered = Object.entries(metrics).sort(([one], [other]) => compare(one, other));
   ordered.forEach(([name]) => chartFor(titleOf(name)));  // first, so that each chart is drawn in its final width
   for (const [place, [name, all]] of ordered.entries()) {
     const lines = place ? all.map(dropManyMarks) : all;

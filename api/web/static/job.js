@@ -9,6 +9,7 @@ import { refreshAnswers } from "./answers.js";
 import { isReproducible, refreshReplays } from "./diagnosis.js";
 import { showProfile } from "./profile.js";
 import { showRanks } from "./ranks.js";
+import { hasRollouts, refreshRollouts } from "./rollouts.js";
 import { sanitize, translateMessage } from "./messages.js";
 import { findUserFrame, markAnomalies, marks } from "./history.js";
 import { showSummary } from "./job_summary.js";
@@ -243,6 +244,12 @@ async function refreshCharts() {
   return wasOver && hasAllEvents ? "done" : null;
 }
 
+async function refreshCompletions() {
+  const wasOver = isOver();
+  if (hasRollouts(job) && !job.spec.replay_of) await refreshRollouts();
+  return wasOver ? "done" : null;
+}
+
 const explainAbsence = (title, text) => [el("h1", {}, title), el("p", {}, text), el("p", {}, el("a", { href: siteUrl("/") }, words.jobs))];
 
 /** Replace the page with a notice if the job no longer exists. Returns "done" if so. */
@@ -280,6 +287,7 @@ async function begin() {
   show(found);
   showChartOptions(byId("view"));
   pollJob(refreshCharts, 2);
+  pollJob(refreshCompletions, 2);
   pollJob(refreshDetails, 1);
   pollJob(refreshLogs, 1);
   pollJob(refreshJob, 0.2).then(() => poll(checkDeleted, ENDED_POLL_SECONDS));

@@ -1,10 +1,11 @@
 // The charts of the job page: one per metric with the ancestors' curves, and one per kind of metric for the sources.
 
-import { words } from "./i18n.js";
+import { fill, words } from "./i18n.js";
 import { ApiError, el, isResultMetric, request } from "./muster.js";
 import { byName, drawCurves, drawThroughput, keepCharts } from "./charts.js";
 import { marks, stepClock } from "./history.js";
 import { listAncestors, markBranches, prependInherited, refreshRelatives } from "./relatives.js";
+import { hasRollouts, orderMetrics, stripEvaluation, titleMetric } from "./rollouts.js";
 import { groupBySource, selectSources, showSources, splitMetric, titleSourceChart } from "./sources.js";
 import { siteUrl } from "./urls.js";
 import { view } from "./view.js";
@@ -35,6 +36,18 @@ function listCurves(job, metrics, line, ancestors) {
   return Object.fromEntries(names.map((name) => [name, listLines(name)]));
 }
 
+/** Move each validation curve into the chart of its training metric. An on-policy job would otherwise have 20 charts. */
+function mergeValidation(curves) {
+  const merged = {};
+  const asValidation = (line) => ({ ...line, kind: "validation", tone: "warn", marks: [], label: fill(words.rollouts_validation, { name: line.label }) });
+  for (const [name, lines] of Object.entries(curves)) {
+    const chart = stripEvaluation(name);
+    const others = Object.hasOwn(merged, chart) ? merged[chart] : [];
+    merged[chart] = chart === name ? [...lines, ...others] : [...others, ...lines.map(asValidation)];
+  }
+  return merged;
+}
+
 function drawAll() {
   const { job, generations, anomalies, metrics } = shown;
   const ancestors = view.x === "step" ? listAncestors(job) : [];  // they have their own clocks
@@ -42,12 +55,14 @@ function drawAll() {
   const line = { label: job.name, tone: "accent", marks: [...marks(generations), ...anomalies, ...markBranches()], clock };
   const branchSteps = ancestors.map(({ step }) => step).filter(Number.isInteger);
   const bySource = groupBySource(prependInherited(metrics, ancestors), { marks: [], clock, branchSteps });
-  const curves = { ...listCurves(job, metrics, line, ancestors), ...bySource };
-  const titleOf = (name) => (Object.hasOwn(bySource, name) ? titleSourceChart(name) : name);
+  const isOnPolicy = hasRollouts(job);
+  const byMetric = listCurves(job, metrics, line, ancestors);
+  const curves = { ...(isOnPolicy ? mergeValidation(byMetric) : byMetric), ...bySource };
+  const titleOf = (name) => (Object.hasOwn(bySource, name) ? titleSourceChart(name) : isOnPolicy ? titleMetric(job, name) : name);
   const before = titles;
   titles = Object.keys(curves).map(titleOf);
   if (before.some((title) => !titles.includes(title))) keepCharts([...titles, words.throughput]);
-  drawCurves(curves, titleOf);
+  drawCurves(curves, titleOf, isOnPolicy ? orderMetrics(job) : undefined);
   drawThroughput(generations, job, metrics);
   document.getElementById("view").hidden = !Object.keys(curves).length && !listAncestors(job).length;
 }

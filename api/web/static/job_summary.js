@@ -5,6 +5,7 @@ import { el, formatCount, formatGoodput, formatMetric, formatNumber, listMetrics
 import { canChange } from "./caller.js";
 import { formatEpoch, progressLine, summarizeHistory } from "./history.js";
 import { translateMessage } from "./messages.js";
+import { hasRewards, hasRollouts, orderMetrics, stripEvaluation, titleMetric } from "./rollouts.js";
 import { hasSources, splitMetric, sumSourceTokens } from "./sources.js";
 import { listHyperparameters } from "./specs.js";
 import { listLabels } from "./tables.js";
@@ -121,10 +122,19 @@ function listFigures(job) {
   return [...Object.values(inWords), ...figures.values()];
 }
 
+/** Return an on-policy job's main metrics, and in smaller type its other training metrics. The charts have the rest. */
+function renderRolloutFigures(job) {
+  const names = listMetrics(job).sort(orderMetrics(job));
+  const isMain = (name) => (hasRewards(job) ? ["reward"] : ["loss", "kl"]).includes(stripEvaluation(name));
+  const render = (name) => fact(titleMetric(job, name), formatMetric(job, name), { title: name });
+  const others = names.filter((name) => !isMain(name) && name === stripEvaluation(name));
+  return [el("div", { className: "figures metrics" }, names.filter(isMain).map(render)), el("div", { className: "figures" }, others.map(render))];
+}
+
 function showFacts(job) {
   byId("facts").hidden = TERMINAL.includes(job.phase) && !job.steps_total && !listMetrics(job).length;
   patch(byId("facts"), [
-    el("div", { className: "figures metrics" }, listFigures(job)),
+    ...(hasRollouts(job) ? renderRolloutFigures(job) : [el("div", { className: "figures metrics" }, listFigures(job))]),
     el("div", {}, ...progressBar(job), el("small", {}, progressLine(job))),
     el("div", { className: "figures" }, listCounters(job)),
     el("dl", { className: "results" }, listResults(job)),

@@ -14,9 +14,10 @@ import { siteUrl } from "./urls.js";
 const PHASES = ["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "SUCCEEDED", "FAILED", "CANCELLED"];
 const PAGE = 50;
 const INPUTS = ["text", "owner", "team"];
+const MAIN_METRICS = ["metrics.reward", "metrics.loss"];
 const DEFAULTS = {
   sort: ["-created"], group: ["sweep"],
-  column: ["phase", "metrics.loss", "progress", "duration", "owner", "priority", "ranks", "rate", "goodput", "created"],
+  column: ["phase", ...MAIN_METRICS, "progress", "duration", "owner", "priority", "ranks", "rate", "goodput", "created"],
 };
 const MINOR_COLUMNS = ["duration", "owner", "priority", "rate", "goodput", "created"];
 const emptyCell = () => number("–");
@@ -36,13 +37,19 @@ const [DATE, TIME] = ["dateStyle", "timeStyle"].map((style) => new Intl.DateTime
 
 const view = new URLSearchParams(location.search);
 const byId = (name) => document.getElementById(name);
-const valuesOf = (key) => (view.has(key) ? view.getAll(key).filter(Boolean) : DEFAULTS[key] ?? []);
+const valuesOf = (key) => (view.has(key) ? view.getAll(key).filter(Boolean) : key === "column" ? listDefaultColumns() : DEFAULTS[key] ?? []);
 const dataColumns = () => valuesOf("column").filter((name) => !BUILT_IN.has(name));
 const isGrouped = () => valuesOf("group").length > 0 && !view.get("sweep");
 const sweepOf = (job) => page.sweeps[job.trial?.sweep];
 const listSelectable = () => page.jobs.filter((job) => !sweepOf(job));
 const sweepUrl = (job) => siteUrl(`/sweeps/${encodeURIComponent(job.trial.sweep)}`);
 let page = { jobs: [], sweeps: {}, suggested_columns: [] }, cursors = [], requestCount = 0, hasOffer = false;
+
+/** Of the main metrics, return only those that a listed job is judged by: its reward if it has one, or else its loss. */
+function listDefaultColumns() {
+  const used = page.jobs.flatMap(({ metrics }) => MAIN_METRICS.find((name) => Object.hasOwn(metrics, name.slice("metrics.".length))) ?? []);
+  return DEFAULTS.column.filter((name) => !MAIN_METRICS.includes(name) || (used.length ? used : ["metrics.loss"]).includes(name));
+}
 
 /** Make a button that changes the view. One listener serves them all, because `patch` reuses elements. */
 const viewButton = (key, value, text, properties = {}) => el("button", { type: "button", "data-view": key, value, ...properties }, text);
@@ -179,7 +186,7 @@ function showTable() {
 
 async function refresh() {
   const query = new URLSearchParams([...view].filter(([key, value]) => value && !["column", "group"].includes(key))), serial = ++requestCount;
-  dataColumns().forEach((name) => query.append("column", name));
+  (view.has("column") ? dataColumns() : MAIN_METRICS).forEach((name) => query.append("column", name));
   if (isGrouped()) query.set("group", "sweep");
   query.set("limit", String(PAGE));
   query.set("cursor", cursors.at(-1) ?? "");

@@ -98,10 +98,10 @@ export function formatMetric(job, name) {
 }
 
 /** Return whether a metric measures the model's quality, rather than the training process. */
-export const isResultMetric = (name) => name === "loss" || name.startsWith("eval_");
-const rankMetric = (name) => [name === "loss", isResultMetric(name), name === "gradient_norm", true].indexOf(true);
+export const isResultMetric = (name) => ["reward", "loss"].includes(name) || name.startsWith("eval_");
+const rankMetric = (name) => [name === "reward", name === "eval_reward", name === "loss", isResultMetric(name), name === "gradient_norm", true].indexOf(true);
 
-/** Order metric names: the loss, the evaluation results, the gradient norm, and the others. */
+/** Order metric names: the rewards, the loss, the evaluation results, the gradient norm, and the others. */
 export const compareMetrics = (one, other) => rankMetric(one) - rankMetric(other) || (one < other ? -1 : 1);
 
 /** Return the names of a job's metrics in order. The final evaluation may be only in its result. */
