@@ -344,7 +344,7 @@ class Client(
         `options` are those of `muster finetune`, such as `lora=8` or `device="npu"`. With `dry_run`, no job is created.
         """
         paths, names = name_inputs(data, options)
-        body = options | names | locate_models(model, options.get("adapter"))
+        body = options | names | locate_models(model, options.get("adapter")) | locate_teacher(options)
         if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
             # A dry run with the local paths checks the model and the options before a long upload.
             local_paths: Json = {"data": list(map(str, paths.values()))}
@@ -638,6 +638,11 @@ def locate_models(model: str | Path, adapter: str | Path | None) -> dict[str, st
             if base := json.loads((folder / "adapter_config.json").read_bytes())["base_model_name_or_path"]:
                 return {"model": locate_model(str(base)), "adapter": str(folder)}
     return {"model": locate_model(model)}
+
+
+def locate_teacher(options: Json, folder: Path = Path()) -> dict[str, str]:
+    """Return the `teacher` of a request, if it has one."""
+    return {"teacher": locate_model(options["teacher"], folder)} if options.get("teacher") else {}
 
 
 def _job_path(job: str) -> str:

@@ -353,7 +353,7 @@ class Context:
         is_data = any(Path(model).is_relative_to(name) for name in self._hooks.data_paths)
         return self.asset(str(model)) if is_data else model
 
-    def bind_weight(
+    def bind_weight(  # noqa: PLR0913 - keyword-only options
         self,
         name: str,
         parameters: Any,
@@ -361,15 +361,17 @@ class Context:
         *,
         shape: Sequence[int] | None = None,
         is_reference: bool = False,
+        source: str | Path | None = None,
     ) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.
 
         `Program.weights` is read, and exports are written, under that name and with the whole shape. With
-        `is_reference`, they are a second copy, as in a frozen teacher, and are exported with the loss's weights.
+        `is_reference`, they are a second copy, as in a frozen reference, and are exported with the loss's weights.
+        With `source`, a weight file or folder, they belong to another model: they are read from it, and not exported.
         `shape` is the stored shape if it splits the first axis, as (experts, out, in) does for a list of matrices.
         """
         slices = parameters if isinstance(parameters, list | tuple) else [parameters]
-        self._hooks.bind_weight(name, slices, axis, shape=shape, is_reference=is_reference)
+        self._hooks.bind_weight(name, slices, axis, shape=shape, is_reference=is_reference, source=source)
 
     def keep_stored_dtype(self, parameters: Any) -> None:
         """Keep frozen float32 parameters in bfloat16 or float16, if `Program.weights` stores them in that type.
@@ -571,6 +573,12 @@ class Context:
     def _create_rollouts(self, text: Any, policy: Any, **options: Any) -> Any:
         """Return the dataset of the recipe's on-policy objectives. See workers/data/rollouts.py."""
         return self._hooks.make_rollouts(self.batch, text, policy, **options)
+
+    def _load_teacher(self, model: str, revision: str | None, student: Path, **changes: bool) -> Any:
+        """Return the teacher of the recipe's distillation. See workers/text/teacher.py."""
+        teacher = self._hooks.load_teacher(self._locate_model(model), revision, student, **changes)
+        self._hooks.notes += teacher.notes
+        return teacher
 
     def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
         """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""

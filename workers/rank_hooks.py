@@ -44,6 +44,7 @@ class RankHooks:
     fetch_model: Callable[..., "PretrainedModel"] = _require_rank
     fetch_metadata: Callable[..., "PretrainedModel"] = _require_rank
     extend_model: Callable[..., "ExtendedModel"] = _require_rank
+    load_teacher: Callable[..., Any] = _require_rank
     operators: Any = None
     """The selector of fused kernels, which also knows the job's precision."""
     vocabulary: Any = None

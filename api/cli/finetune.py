@@ -14,7 +14,7 @@ from api.cli.render import sanitize
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, fail, out
 from api.cli.upload_bar import upload_bar
-from api.client import locate_models
+from api.client import locate_models, locate_teacher
 from api.finetune_options import (
     COMMAND_OPTIONS,
     describe_families,
@@ -101,7 +101,7 @@ def finetune(
 ) -> None:
     """Fine-tune a {families} model, and follow the job until it ends. Ctrl-C detaches."""
     options = collect_options(options, team=team, priority=priority, max_runtime=max_runtime, overrides=overrides)
-    options |= {**locate_models(model, options.get("adapter")), "data": data}
+    options |= {**locate_models(model, options.get("adapter")), **locate_teacher(options), "data": data}
     if "template" in options:
         options["template"] = _read_template(options["template"])
     if dry_run:

@@ -24,7 +24,7 @@ from api.cli.shell import (
     subcommand,
 )
 from api.cli.upload_bar import upload_bar
-from api.client import Client, MusterError, Sweep, Trial, changed, locate_pretraining, read_spec
+from api.client import Client, MusterError, Sweep, Trial, changed, locate_pretraining, locate_teacher, read_spec
 from api.connection import drop_none
 from api.finetune_options import FILE_OPTIONS
 from api.sdk.sweeps import PREFIX
@@ -123,6 +123,7 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
             options: Json = {str(name): value for name, value in rest.items()}
             files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
             options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
+            options |= locate_teacher(options, folder) if isinstance(options.get("teacher"), str) else {}
             adapter = options.get("adapter")
             if isinstance(adapter, str) and (folder / adapter).is_dir():
                 options["adapter"] = str((folder / adapter).absolute())

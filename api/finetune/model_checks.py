@@ -5,17 +5,20 @@ import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from service.planning.configs import parse_config
+from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import HubAccess
-from workers.recipes.finetune.models import read_config
+from workers.recipes.finetune.models import read_config, read_teacher_config
 from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.settings import Params
+from workers.text.teacher import compare_tokenizers, fetch_teacher
 from workers.weights.huggingface.extension import compare_base, fetch_parts, read_trainable_adapter
 from workers.weights.huggingface.token_rows import describe_own_rows, find_own_rows
-from workers.weights.huggingface.tokens import describe_changed_text, write_tokenizer
+from workers.weights.huggingface.tokens import TOKENIZER, describe_changed_text, write_tokenizer
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 from workers.weights.pretrained.tying import HEAD, check_tied_head, find_embedding
@@ -70,6 +73,20 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         *describe_changed_text(scratch, params.add_tokens),
     )
     return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, config, notes)
+
+
+def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> list[Reason]:
+    """Check the teacher, and return notes. The job also compares the weights. Raises ValueError or ProgramError."""
+    name = str(params.teacher)
+    model, adapter = fetch_teacher(ModelSource(hub), name, params.teacher_revision, weights=False)
+    read_teacher_config(read_config_file(model), params)
+    if not (adapter or params.config) and model.folder.samefile(student.tokenizer):
+        raise ProgramError(Reason.of("teacher_is_student", teacher=name))
+    with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
+        write_tokenizer(Path(scratch), model.folder, adapter.folder if adapter else None)
+        if not (Path(scratch) / TOKENIZER).is_file():
+            raise ProgramError(Reason.of("text_no_tokenizer", folder=name))
+        return compare_tokenizers(student.tokenizer, Path(scratch), name, has_template=bool(params.template))
 
 
 def read_config_file(model: PretrainedModel) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from api.finetune.model_checks import CheckedModel, check_model
+from api.finetune.model_checks import CheckedModel, check_model, check_teacher
 from api.finetune.pretrain_checks import check_pretraining
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Report, Span, refusing
 from api.finetune.source_checks import SourceAccess
@@ -60,8 +60,10 @@ def _check_training(
     with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
         with refusing("model"):
             model = check_model(params, hub, Path(scratch))
+        with refusing("teacher"):
+            teacher_notes = check_teacher(params, model, hub) if params.teacher else []
         report = _check_data(spec, params, model, files, max_records)
-    notes = [*map(Message.of, model.notes), *report.notes]
+    notes = [*map(Message.of, (*model.notes, *teacher_notes)), *report.notes]
     is_partly_frozen = params.uses_lora or params.frozen_layers
     parameters = None if is_partly_frozen else model.parameters
     return report.model_copy(update={"notes": notes, "trained_parameters": parameters})

@@ -20,6 +20,8 @@ from workers.numerics.state import Array
 
 MAX_DEFAULT_ROWS = 64
 SAMPLER_METRICS = ("completion_length", "truncated_fraction", "entropy")
+DISTILLATION_METRICS = ("loss", "kl")
+"""Without rewards, an evaluation reports the loss per token under both names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,11 @@ class Rollouts:
     rewards: Sequence[RewardSource]
     reward_timeout: float
 
+    @property
+    def evaluates_loss(self) -> bool:
+        """Whether the validation prompts give a held-out loss, since there is no reward, as in distillation."""
+        return not self.rewards and bool(self.text.validation)
+
     def __len__(self) -> int:
         return len(self.text.train) * self.group_size
 
@@ -112,6 +119,7 @@ def check_monitor(rollouts: Rollouts, monitor: Monitor | None) -> None:
     if monitor is not None:
         rewards = np.zeros((rollouts.group_size, len(rollouts.rewards)))
         names = [*rollouts.policy.assess(rewards, np.zeros(len(rewards), bool))[1], *SAMPLER_METRICS]
+        names += DISTILLATION_METRICS if rollouts.evaluates_loss else ()
         resolve_metric(monitor, [EVALUATION_PREFIX + name for name in names if rollouts.text.validation])
 
 

@@ -17,7 +17,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage import rollouts as stored
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
-from workers.data.rollouts import SAMPLER_METRICS, Completion, Rollouts
+from workers.data.rollouts import DISTILLATION_METRICS, SAMPLER_METRICS, Completion, Rollouts
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import split_evenly
 from workers.numerics.state import Array
@@ -87,7 +87,16 @@ class RolloutHook(Hook):
         decoded = self._runner.decode(prompts, [number for share in shares for number in range(*share)])
         own = {number: batch for number, batch in decoded.items() if batch is not None}
         _, metrics = assess_batches(rollouts, self._score_all(prompts, own, self._rank_state.state.step))
+        if rollouts.evaluates_loss:
+            metrics |= dict.fromkeys(DISTILLATION_METRICS, self._compute_mean_loss(decoded))
         return {EVALUATION_PREFIX + name: value for name, value in metrics.items()}
+
+    def _compute_mean_loss(self, decoded: Mapping[int, DecodedBatch | None]) -> float:
+        """Return the loss per token of all members' batches. Exact sums do not depend on their division."""
+        own = self._runner.sum_losses(decoded)
+        gathered = self._generation.all_gather(own if self._generation.groups.reports_loss else [], list[list[float]])
+        total, weight = map(math.fsum, zip(*(each for part in gathered for each in part), strict=True))
+        return total / weight
 
     def _score_all(self, prompts: Round, own: Mapping[int, DecodedBatch], step: int) -> list[BatchSummary]:
         """Score batches on one rank of each model copy, and return the summaries of all members in order."""

@@ -4,6 +4,7 @@ A data-parallel replica decodes every rollout batch that has one of its samples,
 correct. The ranks of a weight sharding group divide those batches, and exchange the completions.
 """
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -104,6 +105,25 @@ class RolloutRunner:
                 runner.close()
             self._engine.end_exchanges()
         return decoded
+
+    def sum_losses(self, decoded: Mapping[int, DecodedBatch | None]) -> list[tuple[float, ...]]:
+        """Return the loss's sum and weight for each micro-batch of this rank's batches, if it has the last stage."""
+        engine = self._engine
+        size = engine.sampling.shard_batch
+        batches = [batch.completions for batch in decoded.values() if batch is not None]
+        chunks = [each[begin : begin + size] for each in batches for begin in range(0, len(each), size)]
+        most = math.ceil(len(decoded) / len(self._weight_group)) * math.ceil(self._rollouts.batch_size / size)
+        sums = []
+        with engine.serving_weights():
+            for number, chunk in enumerate(chunks):
+                self._poll()
+                columns = self._rollouts.policy.create_columns(chunk, np.zeros(len(chunk)))
+                sums.append(engine.evaluate([*map(to_aligned, columns)], number))
+            for _ in range(most - len(chunks)):  # all ranks of a weight sharding group make as many passes
+                engine.serve_evaluation()
+        engine.end_exchanges()
+        engine.drop_metrics()
+        return [each for each in sums if each is not None]
 
     def _decode_batch(self, runner: PolicyRunner, prompts: Round, number: int) -> DecodedBatch:
         rollouts = self._rollouts

@@ -12,7 +12,8 @@ class Origin:
     """The user's parameter that a checkpoint tensor stores, whole or in part. Manifests store these fields."""
 
     name: str
-    cell: Literal["network", "loss"] = "network"
+    cell: Literal["network", "loss", "other"] = "network"
+    """A parameter of another model, such as a teacher, is in no export."""
     slice: SliceInfo | None = None
     shape: tuple[int, ...] | None = None
     """The shape in weight files, if they split the first axis into several, as for stacked experts."""

@@ -159,8 +159,8 @@ def _read_index(manifest: Json) -> WeightIndex:
     if not all("origins" in shard for shard in manifest["pieces"]):
         return infer_program_index(_read_shapes(manifest))
     origins = _read_origins(manifest)
-    loss = {key: origin for key, origin in origins.items() if origin.cell == "loss"}
-    return WeightIndex(({key: origin for key, origin in origins.items() if key not in loss},), loss=loss)
+    network = {key: origin for key, origin in origins.items() if origin.cell == "network"}
+    return WeightIndex((network,), loss={key: origin for key, origin in origins.items() if origin.cell == "loss"})
 
 
 def _read_raw_index(manifest: Json) -> WeightIndex:

@@ -37,6 +37,7 @@ from workers.data.user_cache import open_user_cache
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
 from workers.text import loader
+from workers.text.teacher import load_teacher
 from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
 from workers.tokens.separation import separate_sources
@@ -106,6 +107,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         make_grouped_linear=partial(GroupedLinear, operators),
         request_half_storage=request_half_storage,
         extend_model=partial(extend_model, models, cached_folder),
+        load_teacher=partial(load_teacher, models),
     )
     configure_transfer()
     install_seeding(hooks.aside)

@@ -13,7 +13,7 @@ from workers.program import Program
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import check_shapes
 from workers.weights.huggingface.metadata import PendingMetadata, drop_unused_theta, resolve_metadata
-from workers.weights.pretrained.binding import get_binding
+from workers.weights.pretrained.binding import get_binding, get_source
 
 
 def resolve_export(program: Program, code: Path) -> PendingMetadata | None:
@@ -24,7 +24,8 @@ def resolve_export(program: Program, code: Path) -> PendingMetadata | None:
     if not isinstance(declared, HuggingFace):
         raise ProgramError(Reason.of("export_type", type=type(declared).__name__))
     in_network = {id(item) for item in program.network.get_parameters()}
-    exported = [item for item in list_parameters(program) if id(item) in in_network or get_binding(item)]
+    own = (item for item in list_parameters(program) if not get_source(item))
+    exported = [item for item in own if id(item) in in_network or get_binding(item)]
     shapes = {_get_name(item): _get_whole_shape(item) for item in exported}
     if reason := check_shapes(shapes):
         raise ProgramError(reason)

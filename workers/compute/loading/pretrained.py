@@ -16,7 +16,7 @@ from workers.numerics.state import Array
 from workers.program import Program
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, find_copied_tensors
-from workers.weights.pretrained.binding import get_binding
+from workers.weights.pretrained.binding import get_binding, get_source
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
 
@@ -56,14 +56,30 @@ def find_file_sources(program: Program, replaced: Mapping[str, FileTensor] | Non
 
     The tensors in `replaced` take precedence over those in the files.
     """
+    others = _find_other_sources(program)
     if program.weights is None:
-        return {}
+        return others
     tensors = {**index_weights(list_weight_paths(program)), **(replaced or {})}
     candidates = _drop_new_parameters(_list_candidate_names(program), program.new_parameters)
     names = {key: next((name for name in each if name in tensors), each[0]) for key, each in candidates.items()}
     _refuse_missing(list(dict.fromkeys(names.values())), tensors)
     loaded = [item for item in list_parameters(program) if id(item) in names]
-    return {id(item): _match_tensor(item, names[id(item)], tensors[names[id(item)]]) for item in loaded}
+    return others | {id(item): _match_tensor(item, names[id(item)], tensors[names[id(item)]]) for item in loaded}
+
+
+def _find_other_sources(program: Program) -> dict[int, FileSource]:
+    """Return the sources of the parameters that are bound to the files of other models."""
+    models = defaultdict[Path, list[tuple[Parameter, str]]](list)
+    for item in list_parameters(program):
+        if (path := get_source(item)) and (bound := get_binding(item)):
+            models[path].append((item, bound.name))
+    sources = {}
+    for path, named in models.items():
+        tensors = index_weights([path])
+        if missing := [name for _, name in named if name not in tensors]:
+            raise ProgramError(Reason.of("model_missing_weight", name=missing[0], path=path))
+        sources |= {id(item): _match_tensor(item, name, tensors[name]) for item, name in named}
+    return sources
 
 
 def describe_unused_tensors(program: Program) -> tuple[Reason, ...]:
@@ -93,12 +109,14 @@ def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None
 
 
 def _list_candidate_names(program: Program) -> dict[int, list[str]]:
-    """Return the names under which each parameter may be stored, by id and in order of preference."""
+    """Return the names under which each parameter may be in `Program.weights`, by id and in order of preference."""
     names = defaultdict[int, list[str]](list)
     counts = Counter(item.name for item in program.network.get_parameters())
     for path, item in _walk_attributes(program.network):
         names[id(item)] += [item.name, path] if counts[item.name] == 1 else [path]
-    return names | {id(item): [bound.name] for item in list_parameters(program) if (bound := get_binding(item))}
+    names |= {id(item): [bound.name] for item in list_parameters(program) if (bound := get_binding(item))}
+    others = {id(item) for item in list_parameters(program) if get_source(item)}
+    return {key: each for key, each in names.items() if key not in others}
 
 
 def _walk_attributes(network: nn.Cell) -> Iterator[tuple[str, Parameter]]:

@@ -28,6 +28,7 @@ from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
 from workers.compute.optimizers.lazy_rows import has_lazy_rows
+from workers.data.rollouts import Rollouts
 from workers.data.seeding import freeze_objects
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
@@ -120,6 +121,10 @@ class BlockPartitioner:
             for arrays in batches_of_each_size(self.loaded.program, self._work.shard_batch):
                 with self._explaining(arrays), explaining_missing_loss(self.loaded.program):
                     check_sums(evaluation, self.program.warm_up(arrays, is_training=False))
+        elif isinstance(dataset := self.loaded.program.dataset, Rollouts) and dataset.evaluates_loss:
+            arrays = self.loaded.feed.fetch(self.loaded.sampling.ids(0, 0), 0).arrays
+            with self._explaining(arrays):
+                self.program.warm_up(arrays, is_training=False)
 
     def _settle_loss_forms(self) -> None:
         sampling = self.loaded.sampling

@@ -49,7 +49,7 @@ RENAMES = (
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 STEPS_OR_FRACTION = (lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps")
 NUMBERS = (lambda value: all(map(_is_number, value)), "numbers, separated by commas")
-ON_POLICY = ("grpo",)
+ON_POLICY = ("grpo", "distill")
 """The objectives that train on the model's own completions."""
 ROLLOUT_OPTIONS = (
     "group_size",
@@ -61,10 +61,13 @@ ROLLOUT_OPTIONS = (
 OWN_OPTIONS = {
     "dpo": ("dpo_beta",),
     "grpo": (*ROLLOUT_OPTIONS, "reward", "reward_weights", "reward_timeout", "scale_rewards", "kl_beta"),
+    "distill": (*ROLLOUT_OPTIONS, "teacher", "teacher_revision"),
 }
 """The options that other objectives refuse."""
 GRPO_LEARNING_RATE = 1e-6
 GRPO_LORA_LEARNING_RATE = 1e-5
+DISTILL_LEARNING_RATE = 1e-5
+DISTILL_LORA_LEARNING_RATE = 3e-4
 BRANCH_FIELDS = ("schedule_steps", "cooldown_floor", "keeps_held_out")
 UNNAMED_VALIDATION = "validation"
 PLAIN_FIELDS = {
@@ -469,9 +472,11 @@ class Params:
             ("Learning rate", "学习率"),
             (
                 f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA; "
-                f"a tenth of that with DPO; {GRPO_LEARNING_RATE} and {GRPO_LORA_LEARNING_RATE} with GRPO",
+                f"a tenth of that with DPO; {GRPO_LEARNING_RATE} and {GRPO_LORA_LEARNING_RATE} with GRPO; "
+                f"{DISTILL_LEARNING_RATE} and {DISTILL_LORA_LEARNING_RATE} with distillation",
                 f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一；"
-                f"GRPO 分别为 {GRPO_LEARNING_RATE} 和 {GRPO_LORA_LEARNING_RATE}",
+                f"GRPO 分别为 {GRPO_LEARNING_RATE} 和 {GRPO_LORA_LEARNING_RATE}；"
+                f"蒸馏分别为 {DISTILL_LEARNING_RATE} 和 {DISTILL_LORA_LEARNING_RATE}",
             ),
             check=POSITIVE,
             aliases=["--lr"],
@@ -649,15 +654,42 @@ class Params:
             commands=[FINETUNE],
         ),
     ] = 60.0
+    teacher: Annotated[
+        str | None,
+        Option(
+            "Rollouts",
+            ("Teacher", "教师模型"),
+            (
+                "with distill, hub id or folder of the model or adapter to imitate; it needs the same tokenizer",
+                "用于 distill，所模仿的模型或适配器的仓库 ID 或目录，其分词器须与学生模型相同",
+            ),
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
+    teacher_revision: Annotated[
+        str | None,
+        Option(
+            "Rollouts",
+            ("Teacher revision", "教师模型版本"),
+            (
+                "the teacher's branch, tag or commit on the hub; main by default",
+                "教师模型仓库的分支、标签或提交，默认为 main",
+            ),
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
     group_size: Annotated[
         int,
         Option(
             "Rollouts",
             ("Group size", "分组大小"),
             (
-                "completions per prompt; the batch sizes count completions",
-                "每个提示词的回答数；批大小按回答数计算",
+                "completions per prompt, 8 by default or 1 with distill; the batch sizes count completions",
+                "每个提示词的回答数，默认为 8，distill 默认为 1；批大小按回答数计算",
             ),
+            shows_default=False,
             minimum=1,
             aliases=["--num-generations"],
             is_fixed=True,
@@ -830,6 +862,12 @@ def _is_number(text: str) -> bool:
         return False
 
 
+def derive_teacher_params(params: Params, is_adapter: bool = False) -> Params:
+    """Return the options with which the teacher is built. None of those that change the student applies."""
+    adapter = params.teacher if is_adapter else None
+    return Params(adapter=adapter, lora_targets=(), blockwise_above=params.blockwise_above, parts=params.parts)
+
+
 def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
     """Return AdamW. As in transformers' Trainer, biases and norms have no weight decay."""
     groups = [
@@ -991,6 +1029,10 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     uses_lora = values.get("lora") or values.get("adapter")
     if objective == "dpo":
         return {"learning_rate": (LORA_LEARNING_RATE if uses_lora else LEARNING_RATE) / 10} | values
+    if objective == "distill":  # no completions are compared, so a step gains more from further prompts
+        require(values.get("teacher"), "params.teacher", values.get("teacher"), "a model id or folder")
+        rate = DISTILL_LORA_LEARNING_RATE if uses_lora else DISTILL_LEARNING_RATE
+        values = {"learning_rate": rate, "group_size": 1} | values
     if objective in ON_POLICY:
         _check_rollouts(values)
     if objective == "grpo":  # as in TRL

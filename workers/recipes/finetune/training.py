@@ -1,12 +1,13 @@
 """Assembly of the program from the job's model family, objective and options."""
 
 import json
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from . import pretraining
-from .models import expand_overrides, read_config
+from .models import expand_overrides, read_config, read_teacher_config
 from .models.decoding import host
 from .models.family import Family
 from .models.flops import count_flops_per_token
@@ -17,7 +18,7 @@ from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
 from .options import require
-from .settings import Params, create_optimizer, read_params
+from .settings import Params, create_optimizer, derive_teacher_params, read_params
 
 if TYPE_CHECKING:
     from muster import Context
@@ -78,11 +79,29 @@ def prepare_finetuning(ctx: "Context", params: Params, base: Any, objective: Obj
     folder = base.folder if base else None
     data = ctx.text_dataset(params.data, folder, validation_files=params.validation_data or (), **options)
     root = Scope(ctx, config, params, base.list_tensors() if base else (), getattr(base, "extension", None))
-    training = objective.create_training(ctx, data, create_model(family, root))
+    model = create_model(family, root)
+    if params.teacher:
+        teacher, stop_tokens = create_teacher(ctx, params, base)
+        model = replace(model, teacher=teacher)
+        # The student learns to end a completion as the teacher does.
+        data = replace(data, stop_tokens=tuple(sorted({*data.stop_tokens, *stop_tokens})))
+    training = objective.create_training(ctx, data, model)
     if not base:
         return Setup(root, training, None)
     export = {"chat_template": data.chat_template, "stop_tokens": data.stop_tokens, "data_digest": data.digest}
     return Setup(root, training, export | {"base": base, "config": expand_overrides(given, params)})
+
+
+def create_teacher(ctx: "Context", params: Params, base: Any) -> tuple[Model, Collection[int]]:
+    """Return the teacher and its stop tokens."""
+    changes = {"has_config": bool(params.config), "has_template": bool(params.template)}
+    teacher = ctx._load_teacher(str(params.teacher), params.teacher_revision, base.folder, **changes)
+    files = teacher.model
+    family, config = read_teacher_config(read_base_config(files), params)
+    config = replace(config, tie_word_embeddings=teacher.is_tied)
+    extension = getattr(files, "extension", None)
+    root = Scope(ctx, config, derive_teacher_params(params, bool(extension)), files.list_tensors(), extension)
+    return create_model(family, root.as_teacher(files.folder)), teacher.stop_tokens
 
 
 def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:

@@ -6,6 +6,7 @@ Both the loading of pretrained weights and the export use this mapping.
 from collections.abc import Sequence
 from dataclasses import replace
 from math import prod
+from pathlib import Path
 from typing import Any
 
 from workers.common.errors import ProgramError
@@ -14,8 +15,14 @@ from workers.numerics.slices import SliceInfo
 from workers.weights.index import Origin
 
 
-def bind_weight(
-    name: str, parameters: Sequence[Any], axis: int, *, shape: Sequence[int] | None = None, is_reference: bool = False
+def bind_weight(  # noqa: PLR0913 - keyword-only options
+    name: str,
+    parameters: Sequence[Any],
+    axis: int,
+    *,
+    shape: Sequence[int] | None = None,
+    is_reference: bool = False,
+    source: str | Path | None = None,
 ) -> None:
     """Record that tensor `name` is the concatenation of the parameters along `axis`, reshaped to `shape`."""
     if not parameters or not all(hasattr(item, "param_info") for item in parameters):
@@ -26,6 +33,10 @@ def bind_weight(
     joined = _concatenate_shapes(name, shapes, axis) if len(shapes) > 1 else shapes[0]
     stored = None if shape is None else _check_stored_shape(name, shape, joined)
     whole = Origin(name, "loss" if is_reference else "network", shape=stored)
+    if source is not None:
+        whole = replace(whole, cell="other")
+        for item in parameters:
+            item.muster_source = Path(str(source)).expanduser()
     if len(parameters) == 1:
         _set_binding(parameters[0], whole)
         return
@@ -39,12 +50,18 @@ def get_binding(parameter: Any) -> Origin | None:
     return getattr(parameter, "muster_binding", None)
 
 
+def get_source(parameter: Any) -> Path | None:
+    """Return the weight files of a parameter that belongs to another model. Unlike its binding, it varies by node."""
+    return getattr(parameter, "muster_source", None)
+
+
 def inherit_binding(part: Any, whole: Any, info: SliceInfo) -> None:
     """Bind a slice that `ctx.slice` made to the tensor of its parameter, if that is bound."""
     if bound := get_binding(whole):
         if bound.slice is not None:
             raise ProgramError(Reason.of("weights_bind_sliced", name=bound.name))
         _set_binding(part, replace(bound, slice=replace(info, name=bound.name)))
+        part.muster_source = get_source(whole)
 
 
 def _set_binding(parameter: Any, origin: Origin) -> None:

@@ -5,8 +5,8 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-from ..options import require, require_choice
-from ..settings import Params
+from ..options import OptionError, require, require_choice
+from ..settings import Params, derive_teacher_params
 from .config import Config
 from .family import Family
 
@@ -35,6 +35,14 @@ def read_config(given: Mapping[str, Any], params: Params) -> tuple[Family, Confi
     text = _unwrap(given)
     family = _select_family(text, params)
     return family, family.parse({**text, **family.expand_overrides(text, params.config)}, params)
+
+
+def read_teacher_config(given: Mapping[str, Any], params: Params) -> tuple[Family, Config]:
+    """Like `read_config`, for the teacher of a job with these options."""
+    try:
+        return read_config(given, derive_teacher_params(params))
+    except OptionError as error:
+        raise OptionError(f"params.teacher: {error.args[0]}", *error.args[1:]) from error
 
 
 def expand_overrides(given: Mapping[str, Any], params: Params) -> dict[str, Any]:

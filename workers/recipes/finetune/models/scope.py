@@ -53,6 +53,8 @@ class Scope:
         self.prefix = ""
         self.is_frozen = False
         self.is_reference = False
+        self.source: dict[str, Any] = {}
+        """For a teacher, the argument of `ctx.bind_weight` that names its files. Hosts of 0.4.0 refuse it."""
         self.shared: list[Parameter] = []
         self.frozen: dict[str, list[Parameter]] = {}
         """The frozen weights of all scopes, by name."""
@@ -70,6 +72,12 @@ class Scope:
         scope = copy(self)
         scope.is_frozen = True
         scope.is_reference = True
+        return scope
+
+    def as_teacher(self, folder: Any) -> "Scope":
+        """Return the scope of a frozen model that is read from `folder`, and not exported."""
+        scope = self.as_reference()
+        scope.source = {"source": folder}
         return scope
 
     def list_trained_modules(self) -> list[str]:
@@ -90,7 +98,7 @@ class Scope:
         """Bind slices to the tensor `name` and return them. A reference gets the model's own, if those are frozen."""
         name = self.prefix + name
         if name not in self.frozen:
-            self.ctx.bind_weight(name, parameters, axis, is_reference=self.is_reference, shape=shape)
+            self.ctx.bind_weight(name, parameters, axis, is_reference=self.is_reference, shape=shape, **self.source)
         return parameters if parameters[0].requires_grad else self.frozen.setdefault(name, parameters)
 
     def split(self, count: int) -> Any:

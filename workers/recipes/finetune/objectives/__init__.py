@@ -10,6 +10,7 @@ MODULES = (
     "sft",
     "dpo",
     "grpo",
+    "distill",
 )
 """The modules of this package that define an `OBJECTIVE`. Their names are the values of `--objective`."""
 OBJECTIVES: dict[str, type[Objective]] = {name: import_module(f".{name}", __name__).OBJECTIVE for name in MODULES}
