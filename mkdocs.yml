@@ -128,6 +128,7 @@ nav:
           - decisions/scripts.md
           - decisions/hub.md
           - decisions/experts.md
+          - decisions/rollouts.md
           - decisions/forks.md
           - decisions/convolutions.md
           - decisions/devices.md
