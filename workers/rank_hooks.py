@@ -34,6 +34,7 @@ class RankHooks:
     make_attention: Callable[..., Any] = _require_rank
     make_packed_attention: Callable[..., Any] = _require_rank
     select_operator: Callable[..., Any] = _require_rank
+    select_decoding: Callable[..., Any] = _require_rank
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
     request_half_storage: Callable[..., None] = _require_rank

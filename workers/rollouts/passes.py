@@ -1,13 +1,13 @@
 """Decoding passes through the cells that train, in any layout. They record no tape, and change no state."""
 
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import numpy as np
-from mindspore import Tensor, nn
+from mindspore import Tensor, mint, nn
 
 from workers.compute.blocks.boundaries import pack, unpack
 from workers.compute.blocks.dependencies import StageEnd
@@ -17,12 +17,17 @@ from workers.compute.blocks.forward import call_in_precision
 from workers.compute.blocks.partitions import all_reduce_terms
 from workers.compute.blocks.tape import Variable
 from workers.compute.blocks.upcasting import call_upcast
-from workers.compute.device.arrays import Value, make_tensor, to_host, view_tensor
+from workers.compute.cells.half_storage import has_half_storage, read_rows
+from workers.compute.cells.precision import COMPUTE_DTYPES
+from workers.compute.device.arrays import Value, convert, make_tensor, to_host, view_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.step import Step
+from workers.compute.operators.decoding import sample_logits
+from workers.compute.operators.grouped import GroupedLinear, copy_weights
+from workers.compute.operators.tiles import ABT
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import LogitsPartition
-from workers.data.rollouts import Rollouts
+from workers.data.rollouts import Policy, Rollouts
 from workers.inference.views import CellView, Form, Runner
 from workers.numerics.state import Array
 from workers.rollouts.host_products import multiply, read_weight
@@ -39,7 +44,9 @@ class PolicyRunner(Runner):
 
     def __init__(self, engine: Step, executor: BlockExecutor, rollouts: Rollouts, poll: Callable[[], None]) -> None:
         self._is_on_cpu = is_cpu_target()
-        own: Mapping[type, Form] = {Sum: self._add_partitions, LogitsPartition: self._sample_partition}
+        own: dict[type, Form] = {Sum: self._add_partitions, LogitsPartition: self._sample_partition}
+        if not self._is_on_cpu:
+            own |= {LogitsPartition: self._sample_on_device, GroupedLinear: _multiply_groups}
         super().__init__({**rollouts.policy.create_forms(multiply), **own}, is_on_host=self._is_on_cpu)
         self._engine = engine
         self._executor = executor
@@ -49,6 +56,7 @@ class PolicyRunner(Runner):
         self._positions = {call.block: position for position, call in enumerate(executor.traced.trace.calls)}
         head = rollouts.policy.head.partitions
         self._sizes = [part.size for part in head.parts.values()]
+        self._begins = [part.begin for part in head.parts.values()]
         self._decoder = self.view(rollouts.policy.decoder)
         self._head = self.view(head)
         self._calls: range | None = None
@@ -81,7 +89,7 @@ class PolicyRunner(Runner):
 
     def _run_policy(self, ids: Array, cache: Any, noise: Noise, is_last: bool) -> Array | None:
         with suppress(StageEnd):
-            hidden = self._decoder(ids, cache)
+            hidden = self._decoder(self._from_value(ids), cache)
             if is_last:
                 last = hidden if ids.shape[1] == 1 else hidden.reshape(*ids.shape, -1)[:, -1]
                 scaled = last if self._temperature == 1 else last / self._temperature
@@ -137,22 +145,37 @@ class PolicyRunner(Runner):
     def _sample_partition(self, cell: CellView, hidden: Any, noise: Noise) -> Any:
         """Return this partition's result in its own slot, and zeros in those of the others."""
         slots = np.zeros((len(self._sizes), 4, len(noise.tokens)), np.float32)
-        slots[cell.column.argmax()] = sample_partition(multiply(hidden, cell.weight), noise)
+        slots[self._begins.index(cell.begin)] = sample_partition(multiply(hidden, cell.weight), noise)
         return slots
+
+    def _sample_on_device(self, cell: Any, hidden: Tensor, noise: Noise) -> Tensor:
+        """See `_sample_partition`. The view keeps the cast of a float32 table."""
+        dtype = COMPUTE_DTYPES[self._executor.blocks.precision.compute]
+        table = vars(cell).get("table")
+        if table is None:
+            table = convert(read_rows(cell.weight, slice(None), dtype), dtype)
+            cell.table = None if has_half_storage(cell.weight) else table
+        logits = convert(ABT(convert(hidden, dtype), table))
+        found = sample_logits(logits, *mint.unbind(make_tensor(np.stack([noise.buckets, noise.tokens]))))
+        index = self._begins.index(cell.begin)
+        return mint.nn.functional.pad(found.unsqueeze(0), (0, 0, 0, 0, index, len(self._sizes) - 1 - index))
 
     def _from_value(self, value: Value) -> Any:
         return to_host(value) if self._is_on_cpu else make_tensor(value)
 
 
 @contextmanager
-def holding_weights(engine: Step, executor: BlockExecutor) -> Iterator[None]:
+def holding_weights(engine: Step, executor: BlockExecutor, policy: Policy) -> Iterator[None]:
     """Gather a stage's weights once, so that the ranks of a weight sharding group can decode independently."""
     executor.model.transfer.flush()
-    with executor.blocks.store.lending(_gather_weights(engine)), executor.model.network.evaluating():
+    blocks = executor.blocks.structure.blocks
+    names = {item.name for cell in (policy.decoder, policy.head) for item in blocks[id(cell)].parameters}
+    with executor.blocks.store.lending(_gather_weights(engine, names)), executor.model.network.evaluating():
         yield
 
 
-def _gather_weights(engine: Step) -> dict[str, Value]:
+def _gather_weights(engine: Step, wanted: Collection[str]) -> dict[str, Value]:
+    """Return copies of the policy's weights. Those of a reference or a teacher only pass through the buffers."""
     gathered: dict[str, Value] = {}
     if (exchange := engine.weight_exchange) is None:
         return gathered
@@ -161,9 +184,16 @@ def _gather_weights(engine: Step) -> dict[str, Value]:
             with exchange.running_forward(run):
                 for number, window in enumerate(schedule.windows):
                     exchange.enter_window(number)
-                    names = {*window.names, *schedule.resident} - gathered.keys()
-                    gathered |= {name: value.copy() for name, value in exchange.memory.list_lent(names).items()}
+                    names = {*window.names, *schedule.resident}.intersection(wanted) - gathered.keys()
+                    gathered |= copy_weights(exchange.memory.list_lent(names))
     return gathered
+
+
+def _multiply_groups(cell: Any, *inputs: Any) -> Any:
+    """Run a `GroupedLinear` on a device. The view keeps its stacked weights."""
+    if "multiply" not in vars(cell):
+        cell.multiply = cell.stack_weights() if cell.is_fused else cell.construct
+    return cell.multiply(*inputs)
 
 
 def _call_upcast(cell: nn.Cell, function: Callable[..., Any], *inputs: Any) -> Any:

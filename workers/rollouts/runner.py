@@ -93,8 +93,8 @@ class RolloutRunner:
         own = [number for number in numbers if self._find_decoder(number) == self._group.rank]
         with (
             self._page.within(Activity.ROLLOUT),
-            self._hiding_from_audit(),
-            holding_weights(self._engine, self._executor),
+            self._suspending_trace(),
+            holding_weights(self._engine, self._executor, self._rollouts.policy),
         ):
             runner = PolicyRunner(self._engine, self._executor, self._rollouts, self._poll)
             set_blas_threads(self._threads)
@@ -139,7 +139,7 @@ class RolloutRunner:
         self._group.poll()
 
     @contextmanager
-    def _hiding_from_audit(self) -> Iterator[None]:
+    def _suspending_trace(self) -> Iterator[None]:
         """Keep the exchanges out of an audit's trace, which has the completions, and no other part of decoding."""
         tp_group = self._engine.tp_group
         observer = tp_group.on_arrays

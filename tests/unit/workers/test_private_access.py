@@ -17,7 +17,7 @@ PACKAGES = "collectives", "compute", "conformance", "data", "rank", "recipes", "
 OTHER_OWNERS = {"atexit", "np", "os", "runpy", "threading"}
 OTHER_NAMES = {"_fields", "_handle", "_handlerList", "_inst", "_NumpySlicesDataset"}
 """Private names of the standard library, and one class name whose absence only makes a script's resume slower."""
-RECIPE_HOOKS = {"_count_expert_tokens"}
+RECIPE_HOOKS = {"_count_expert_tokens", "_create_rollouts", "_load_teacher", "_select_decoding"}
 """Muster's own methods of `Context` that only the recipe calls."""
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 PRIVATE_TEXT = re.compile(r"mindspore[\w.]*\._[A-Za-z][\w.]*|lib(mindspore|nnacl|dnnl)[\w.]*|N9mindspore.*", re.DOTALL)

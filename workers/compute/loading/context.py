@@ -24,7 +24,7 @@ from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
-from workers.compute.operators import ascend, fused_attention
+from workers.compute.operators import ascend, decoding, fused_attention
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.adamw import create_adamw
@@ -96,6 +96,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         make_attention=partial(fused_attention.create_attention, operators),
         make_packed_attention=partial(fused_attention.create_packed_attention, operators),
         select_operator=partial(ascend.select_operator, operators),
+        select_decoding=partial(decoding.select_decoding, operators),
         select_rms_norm=partial(ascend.select_rms_norm, operators),
         operators=operators,
         notes=operators.notes,

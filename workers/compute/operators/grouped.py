@@ -4,7 +4,7 @@ Ascend has one kernel for all groups, which reads their sizes on the device. The
 On one CPU thread, it calls oneDNN without MindSpore's dispatch.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -19,6 +19,7 @@ from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import (
     LINK,
     DeviceArray,
+    Value,
     allocate_tensor,
     convert,
     make_tensor,
@@ -80,6 +81,16 @@ class GroupedLinear(TiledOperator):
         product = self.trained_product if any(map(needs_gradient, weights)) else self.frozen_product
         return convert(product(convert(x, self.dtype), *groups), result_type)
 
+    def stack_weights(self) -> Callable[[Tensor, Tensor, bool], Tensor]:
+        """Return the fused `construct` without a gradient. It stacks and casts the present weights only once."""
+        stack = _stack(tuple(get_own_parameters(self).values()), self.dtype).transpose(1, 2)
+
+        def multiply(x: Tensor, sizes: Tensor, covers_all: bool = False) -> Tensor:
+            unused = _describe_groups(x, (), sizes, covers_all)[2]
+            return _clear_rows(_launch(convert(x, self.dtype), stack, sizes, BY_ROWS), unused)
+
+        return multiply
+
 
 class FrozenProduct(TiledOperator):
     """Keeps neither its input nor an upcast weight for the backward pass."""
@@ -133,6 +144,16 @@ class StackedArray(DeviceArray):
         super().__init__(stack.tensor[index])
         self.stack = stack
         self.index = index
+
+
+def copy_weights(values: Mapping[str, Value]) -> dict[str, Value]:
+    """Return copies, in which the matrices of a stack are those of one new stack."""
+    stacks = {id(each.stack): each.stack for each in values.values() if isinstance(each, StackedArray)}
+    copies = {key: stack.copy() for key, stack in stacks.items()}
+    return {
+        name: StackedArray(copies[id(each.stack)], each.index) if isinstance(each, StackedArray) else each.copy()
+        for name, each in values.items()
+    }
 
 
 def list_frozen_stacks(cells: Iterable[Any]) -> list[list[str]]:

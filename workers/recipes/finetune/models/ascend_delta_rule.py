@@ -28,7 +28,10 @@ class BatchedDeltaRule(nn.Cell):  # type: ignore[misc]
         self.scan = StateScan()
         self.to_float(float32)  # overrides mixed precision
 
-    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, log_alpha: Tensor, beta: Tensor) -> Tensor:
+    def construct(
+        self, queries: Tensor, keys: Tensor, values: Tensor, log_alpha: Tensor, beta: Tensor, scan: Any = None
+    ) -> Tensor:
+        """Return the outputs. Decoding replaces `StateScan` by `scan`, which continues from a state."""
         samples, length, heads, size = values.shape
         q, k, v, log_alpha, beta = (split_chunks(each, heads) for each in (queries, keys, values, log_alpha, beta))
         # Products of α between two tokens. Differences of cumulative sums would cancel after a reset.
@@ -41,7 +44,7 @@ class BatchedDeltaRule(nn.Cell):  # type: ignore[misc]
         w = mint.bmm(solve * flip(from_start), k)
         final_keys = flip(k * flip(to_end))
         transitions = self.identity * from_start.narrow(1, CHUNK_SIZE - 1, 1) - mint.bmm(final_keys, w)
-        states = self.scan(transitions, mint.bmm(final_keys, u), samples * heads)
+        states = (scan or self.scan)(transitions, mint.bmm(final_keys, u), samples * heads)
         output = mint.bmm(q * from_start, states) + mint.bmm(mint.bmm(q, flip(k)) * decay, u - mint.bmm(w, states))
         output = output.reshape(-1, samples, heads, CHUNK_SIZE, size).permute(1, 0, 3, 2, 4)
         output = output.reshape(samples, -1, heads, size)

@@ -210,6 +210,10 @@ class AscendDeltaNet(GatedDeltaNet):
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
         heads = self.rule(*self.compute_features(x, positions, shared), *self.compute_gates(x, positions, shared))
+        return self.project_heads(x, heads, shared)
+
+    def project_heads(self, x: Tensor, heads: Tensor, shared: Shared) -> Tensor:
+        """Compute `GatedOutput`."""
         gate = self.output.z_proj(x, shared)
         heads = self.normalize(heads.reshape(-1, heads.shape[3]), shared[self.output.index], self.output.eps)
         return self.output.out_proj(self.glu(gate, cast(heads.reshape(gate.shape), gate.dtype)), shared)
