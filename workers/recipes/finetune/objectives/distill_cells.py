@@ -3,7 +3,7 @@
 The student can sample a padding row that such a teacher lacks. The teacher reads it as its own last row.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mindspore import Tensor, nn, ops
 
@@ -47,8 +47,7 @@ class DistillationLoss(PolicyLoss):
         known = labels if head is self.head else clamp_ids(labels, self.last_id)
         return super().compute_log_probabilities(head, hidden, known)
 
-    def penalize(self, log_ratios: Tensor, is_counted: Any) -> Tensor:
+    def penalize(self, log_ratios: Tensor) -> tuple[Tensor, Tensor]:
         """See PolicyLoss.penalize."""
         divergences = ops.stop_gradient(-log_ratios)
-        self.report("kl", divergences.asnumpy()[is_counted])
-        return divergences
+        return divergences, divergences

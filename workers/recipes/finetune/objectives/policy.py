@@ -4,11 +4,11 @@ The columns are ids, positions and targets. The targets have the shape (samples,
 advantage, and the label's log-probability in the sampler. No completion is tokenized again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from mindspore import Tensor, float32, nn, ops
+from mindspore import Tensor, float32, int32, nn, ops
 
 from ..settings import Params, name_rewards
 from .advantages import assess_rewards
@@ -16,6 +16,7 @@ from .advantages import assess_rewards
 if TYPE_CHECKING:
     from muster import Context
 
+cast = ops.Cast()
 IGNORED = -100
 MIN_WEIGHT = 2.0**-40
 """The weight of a micro-batch without a counted token, so that a step of only such ones has a zero gradient."""
@@ -87,29 +88,34 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
 
     def construct(self, states: States, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Return the sum over the completions' tokens, and their number."""
-        labels, advantages, sampled = targets.asnumpy().swapaxes(0, 1)
-        is_counted = labels != IGNORED
-        ids = Tensor(labels.astype(np.int32))
+        labels, advantages, sampled = (targets[:, row] for row in range(3))
+        ids = cast(labels, int32)
+        is_counted = cast(ops.logical_not(ids == IGNORED), float32)  # `!=` would upload its scalar
         log_probabilities = self.compute_log_probabilities(self.head, states[0], ids)
-        self.report("sampler_mismatch", abs(log_probabilities.asnumpy() - sampled)[is_counted])
-        losses = Tensor(-advantages)
+        metrics = {"sampler_mismatch": ops.abs(log_probabilities - sampled)}
+        losses = -advantages
         if self.reference_head is not None:
             log_ratios = self.compute_log_probabilities(self.reference_head, states[1], ids) - log_probabilities
-            losses = losses + self.penalize(log_ratios, is_counted)
+            metrics["kl"], penalties = self.penalize(log_ratios)
+            losses = losses + penalties
         ratios = ops.exp(log_probabilities - ops.stop_gradient(log_probabilities))
-        return (ratios * losses).sum(), Tensor(max(float(is_counted.sum()), MIN_WEIGHT), float32)
+        result = (ratios * losses).sum(), ops.clamp(is_counted.sum(), min=MIN_WEIGHT)
+        self.report(metrics, is_counted)
+        return result
 
     def compute_log_probabilities(self, head: nn.Cell, hidden: Tensor, labels: Tensor) -> Tensor:
         """Return those of the labels at the sampling temperature, and 0 for ignored ones."""
         return -head(hidden if self.temperature == 1 else hidden / self.temperature, labels)
 
-    def penalize(self, log_ratios: Tensor, is_counted: Any) -> Tensor:
-        """Return each token's loss, given the log-probability in the reference minus that in the policy."""
+    def penalize(self, log_ratios: Tensor) -> tuple[Tensor, Tensor]:
+        """Return each token's divergence and loss, given the reference's log-probability minus the policy's."""
         divergences = ops.exp(log_ratios) - log_ratios - 1
-        self.report("kl", divergences.asnumpy()[is_counted])
-        return divergences * self.beta
+        return divergences, divergences * self.beta
 
-    def report(self, name: str, values: Any) -> None:
-        """Add the values of a micro-batch's tokens to a metric."""
-        if len(values):
-            self.ctx.metric(name, values.mean(dtype=np.float64), len(values))
+    def report(self, metrics: Mapping[str, Tensor], is_counted: Tensor) -> None:
+        """Add the values of a micro-batch's tokens to the metrics. This is the loss's only wait for a device."""
+        joined = ops.stop_gradient(ops.concat((is_counted, *metrics.values())))
+        flags, *rows = joined.asnumpy().reshape(1 + len(metrics), -1)
+        for name, row in zip(metrics, rows, strict=True):
+            if len(values := row[flags > 0]):
+                self.ctx.metric(name, values.mean(dtype=np.float64), len(values))
