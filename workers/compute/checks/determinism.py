@@ -20,6 +20,7 @@ from workers.common.error_text import summarize
 from workers.common.errors import ProgramError
 from workers.common.wire.devices import DeviceKind
 from workers.common.wire.findings import Finding, write_finding
+from workers.compute.checks.decoding_cases import DECODING, Decode, run_decoding
 from workers.compute.checks.operator_cases import OPTIMIZERS, Case, cases
 from workers.compute.checks.speed import time_download, time_upload
 from workers.compute.device.arithmetic import check_accumulation
@@ -27,6 +28,7 @@ from workers.compute.device.arrays import LINK
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.device.downloads import check_overlap
 from workers.compute.device.faults import is_hardware_fault
+from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import choose_device, get_device
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.rng.dropout import HashUniform
@@ -119,6 +121,8 @@ def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
     """Compute each operator and optimizer, or the named ones, twice; yield what was found."""
     runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(run_operator, case, 2) for case in cases()}
     runs |= {name: partial(_update_twice, make) for name, make in OPTIMIZERS.items()}
+    if get_target() == "Ascend":
+        runs |= {name: partial(_decode_twice, decode) for name, decode in DECODING.items()}
     for name in names or runs:
         if name not in runs:
             yield name, False, f"unknown operator; choose from {', '.join(runs)}"
@@ -140,6 +144,10 @@ def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
 
 def _update_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
     return [run_optimizer(make), run_optimizer(make)]
+
+
+def _decode_twice(decode: Decode) -> list[str]:
+    return [digest(run_decoding(decode)), digest(run_decoding(decode))]
 
 
 def _measure_bandwidth() -> str:
