@@ -34,7 +34,7 @@ def check_layout(
     ranks = estimate_ranks(profile, layout, fit_stages(profile, layout), budget.ranks, is_one_node=is_one_node)
     peak = max(rank.peak for rank in ranks)
     if budget.limit and peak > budget.limit:
-        remedy = _suggest_layout(replace(profile, limit=budget.limit), is_supported)
+        remedy = _suggest_remedies(replace(profile, limit=budget.limit), is_supported)
         needs = _format_size(peak)
         limit = _format_size(budget.limit)
         return Reason.of("memory_rank", layout=_format_layout(layout), needs=needs, limit=limit, remedy=remedy)
@@ -44,7 +44,7 @@ def check_layout(
     total = profile.process.shared + own.peak - own.shared + sum(others)
     if total <= node_bytes:
         return None
-    remedy = _suggest_layout(replace(profile, limit=node_bytes), is_supported)
+    remedy = _suggest_remedies(replace(profile, limit=node_bytes), is_supported)
     needs = _format_size(total)
     limit = _format_size(node_bytes)
     return Reason.of("memory_node", ranks=in_ranks(1 + len(others)), needs=needs, limit=limit, remedy=remedy)
@@ -71,7 +71,7 @@ def check_device_layout(
         needs = _format_size(on_device)
         limit = _format_size(profile.limit)
         why = Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
-        return Reason.all([why, _suggest_layout(profile, is_supported, ranks)])
+        return Reason.all([why, _suggest_remedies(profile, is_supported, ranks)])
     host_estimates = estimate_ranks(replace(profile, is_on_device=False), layout, stages, ranks)
     pairs = zip(host_estimates, estimates, strict=True)
     on_host = host.used + min(cpu.gradients * rank.has_host_gradients + rank.snapshot for cpu, rank in pairs)
@@ -96,6 +96,17 @@ def check_graph_rank(state_bytes: int, gradient_bytes: int, limit: int) -> Reaso
     """Check a lower bound for graph mode: its probe holds two copies of the state and of the gradients."""
     needs = 2 * (state_bytes + gradient_bytes)
     return Reason.of("memory_graph", needs=_format_size(needs), limit=_format_size(limit)) if needs > limit else None
+
+
+def describe_cache(profile: BlockProfile) -> Reason | None:
+    """Return the size of a rollout batch's key-value cache and the options that set it, if the job has rollouts."""
+    if (cost := profile.rollouts) is None:
+        return None
+    return Reason.of("rollouts_cache", rows=cost.batch_size, needs=_format_size(sum(cost.caches.values())))
+
+
+def _suggest_remedies(profile: BlockProfile, is_supported: Callable[[Layout], bool], job_ranks: int = 1) -> Reason:
+    return Reason.all([*filter(None, (_suggest_layout(profile, is_supported, job_ranks), describe_cache(profile)))])
 
 
 def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool], job_ranks: int = 1) -> Reason:

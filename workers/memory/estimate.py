@@ -4,7 +4,7 @@ See docs/decisions/planner.md for the components of the estimate.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache
 
@@ -57,6 +57,22 @@ class ProcessMemory:
     """Weights that `build` computed itself. They are freed once the rank has copied its own."""
 
 
+@dataclass(frozen=True, slots=True)
+class RolloutCost:
+    """What a rollout batch holds. Each mapping has bytes by the name of a weight, and counts where that weight runs."""
+
+    batch_size: int
+    calls: frozenset[int]
+    """The indices of the calls that decode. A reference or a teacher does not."""
+    caches: Mapping[str, int]
+    """The key-value cache, and the states of linear attention."""
+    logits: Mapping[str, int]
+    converted: Mapping[str, int]
+    """Copies in the compute type."""
+    stacked: Mapping[str, int]
+    """The copies of experts that a grouped matmul reads."""
+
+
 @dataclass(frozen=True)
 class BlockProfile:
     """Everything that stage boundaries and memory estimates depend on, apart from the layout."""
@@ -82,6 +98,7 @@ class BlockProfile:
     """The most ranks that use HCCL, in the scopes that have a limit."""
     hccl_speeds: Mapping[CheckedScope, float] = field(default_factory=dict)
     """The bytes per second to one peer, in the scopes in which `muster doctor` has measured them."""
+    rollouts: RolloutCost | None = None
 
     def uses_hccl(self, ranks: int, is_one_node: bool) -> bool:
         """Return whether the job's transport is direct."""
@@ -131,6 +148,7 @@ class RankMemory:
     gradients: int
     optimizer: int
     activations: int
+    """Includes what a rollout holds."""
     snapshot: int = 0
     """The host memory of a checkpoint, for a rank on an accelerator."""
     has_host_gradients: bool = True
@@ -191,6 +209,7 @@ def estimate_rank(
         mapped += sum(size for name, size in trained.items() if uses[name] < all_uses[name])
     activations = _estimate_activations(profile, mesh, stages, range(*shares[index]))
     exchange = _estimate_exchange(profile, mesh, stages)
+    decoding, converted = _estimate_rollouts(profile, mesh, stages, held)
     writers = max(1, len(shares) // mesh.layout.optimizer)
     if profile.is_on_device:
         is_direct = profile.uses_hccl(len(shares) * mesh.layout.network, is_one_node)
@@ -199,7 +218,9 @@ def estimate_rank(
         earlier, last = _estimate_device_sums(profile, trained, flat, shares[index], mesh.layout.weights, is_resident)
         staging = min(flat, ALL_REDUCE_BYTES) if is_resident and len(shares) > 1 else 0
         # The gradients of the last round replace its activations. The update gets them in float32.
-        activations, held_gradients = max((activations, earlier), (0, last + staging), (0, uploaded), key=sum)
+        # A rollout ends before the first pass.
+        phases = (activations, earlier), (0, last + staging), (0, uploaded), (decoding + converted, 0)
+        activations, held_gradients = max(phases, key=sum)
         # Within a round, an owner adds its peers' gradients of one tensor at a time, along a subtree.
         round_sums = (mesh.layout.weights - 1).bit_length() * max(trained.values(), default=0)
         buffers = exchange + round_sums + (estimate_hccl_buffers(mesh.layout, len(shares)) if is_direct else 0)
@@ -209,10 +230,31 @@ def estimate_rank(
         return RankMemory(peak, 0, weights, held_gradients, optimizer, activations, snapshot, not is_resident)
     # The staging buffer is filled only if the write lags behind training, so half of it counts.
     staging = min(STAGING_BYTES, (sum(trained.values()) + optimizer) // writers) // 2 + CHUNK_BYTES
+    # The pool keeps its pages during a rollout. Upcast weights reuse them, but NumPy's arrays cannot.
+    activations = max(activations, converted) + decoding
     training = weights + optimizer + gradients.owned + mapped + activations + exchange + staging
     loading = weights + process.pool + process.initial_values
     peak = max(process.peak, process.resident + max(training, loading))
     return RankMemory(peak, process.shared + mapped, weights, gradients.owned, optimizer, activations)
+
+
+def _estimate_rollouts(
+    profile: BlockProfile, mesh: Mesh, stages: StageRanges, held: Collection[str]
+) -> tuple[int, int]:
+    """Return the bytes of a rollout's cache, temporaries and gathered weights, and those of its converted weights."""
+    if (cost := profile.rollouts) is None:
+        return 0, 0
+    local = {None, *list_partitions(profile.trace, mesh)}
+    calls = (call for call in _list_calls(profile.trace, mesh, stages) if call.index in cost.calls)
+    infos = {name: profile.trace.parameters[name] for call in calls for name in call.parameters}
+    names = {name for name, info in infos.items() if info.partition in local}
+    cast = {name for name in names if infos[name].is_cast and mesh.layout.weights > 1}
+    gathered = sum(infos[name].gathered_bytes for name in names if name in cast or name not in held)
+    caches = [cost.caches.get(name, 0) for name in names]
+    # Removing finished sequences copies one layer's cache at a time.
+    temporary = max([0, *caches, *(cost.logits.get(name, 0) for name in names)])
+    stacked = sum(cost.stacked.get(name, 0) for name in names)
+    return sum(caches) + temporary + gathered, stacked + sum(cost.converted.get(name, 0) for name in names - cast)
 
 
 def _estimate_device_sums(

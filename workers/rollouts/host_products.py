@@ -1,7 +1,7 @@
 """The matrix products of decoding on CPUs, whose few rows make them depend on the speed of reading the weights."""
 
 import numpy as np
-from mindspore import Tensor
+from mindspore import Tensor, bfloat16
 
 from workers.compute.cells.half_storage import get_storage, has_half_storage, upcast_to_tensor
 from workers.compute.device.arrays import to_host, view_tensor
@@ -25,10 +25,12 @@ def read_weight(weight: Tensor) -> Array:
     A half-stored weight stays in bfloat16 if oneDNN can read that. Otherwise, it is upcast for the whole rollout.
     """
     stored = view_tensor(get_storage(weight))
-    is_readable = stored.dtype.name == "bfloat16" and _reads_bfloat16()
-    if has_half_storage(weight) and not is_readable:
-        return to_host(view_tensor(upcast_to_tensor(stored)))
-    return to_host(stored)
+    return to_host(view_tensor(upcast_to_tensor(stored)) if is_upcast_for_rollouts(weight) else stored)
+
+
+def is_upcast_for_rollouts(weight: Tensor) -> bool:
+    """Return whether `read_weight` makes a float32 copy."""
+    return has_half_storage(weight) and not (get_storage(weight).dtype == bfloat16 and _reads_bfloat16())
 
 
 def multiply(x: Array, weight: Array) -> Array:

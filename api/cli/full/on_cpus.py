@@ -15,17 +15,24 @@ from workers.common.jobfolder.aliases import LAYOUT_ALIASES
 from workers.common.profiler_process import measure
 from workers.common.spec.coercion import normalize_speeds
 from workers.common.wire.costs import Survey
+from workers.memory.admission import describe_cache
 from workers.memory.estimate import BlockProfile
 
 
 def plan_on_cpus(
     folder: Path, changes: Sequence[str], ranks: int, limit: int, cores: int, speeds: str
 ) -> tuple[list[dict[str, Any]], int, str]:
-    """Return the candidate layouts, the memory limit per rank in bytes, and a note on excluded layouts."""
+    """Return the candidate layouts, the memory limit per rank in bytes, and notes on rollouts and excluded layouts."""
     rank_speeds = _parse_speeds(speeds, ranks)
     survey = _profile_program(folder, changes, cores)
     limit = limit or survey.limit
-    return serialize_layouts(choices(survey, ranks, rank_speeds, limit=limit), limit), limit, _describe_obstacle(survey)
+    note = "\n".join(filter(None, (_describe_rollouts(survey), _describe_obstacle(survey))))
+    return serialize_layouts(choices(survey, ranks, rank_speeds, limit=limit), limit), limit, note
+
+
+def _describe_rollouts(survey: Survey) -> str:
+    cache = describe_cache(BlockProfile.from_json(survey.blocks)) if survey.blocks else None
+    return f"Step times omit the rollouts. Their memory counts as activations: {cache}" if cache else ""
 
 
 def _describe_obstacle(survey: Survey) -> str:

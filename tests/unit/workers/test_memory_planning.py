@@ -11,7 +11,7 @@ from workers.common.wire.hccl import choose_buffer_mib
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan
 from workers.memory.admission import HostMemory, check_device_layout, check_graph_rank, check_layout, check_resharding
 from workers.memory.costs import tabulate_costs
-from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_hccl_buffers, estimate_ranks
+from workers.memory.estimate import BlockProfile, ProcessMemory, RolloutCost, estimate_hccl_buffers, estimate_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import count_cores, read_available_memory, read_node_memory
 from workers.numerics.mesh import Mesh, list_communicators
@@ -50,6 +50,15 @@ def test_boundaries_under_a_tight_limit_do_not_depend_on_timings():
     assert len({fit_stages(profile, Layout(stages=3)) for profile in profiles}) == 1
 
 
+def make_rollout_profile():
+    profile = make_profile()
+    calls = tuple(replace(call, index=index) for index, call in enumerate(profile.trace.calls))
+    caches, converted = ({f"w{i}": size * MB for i in range(4, 8)} for size in (50, 20))
+    cost = RolloutCost(64, frozenset(range(4, 8)), caches, {}, converted, {})
+    profile = replace(profile, trace=replace(profile.trace, calls=calls), rollouts=cost)
+    return BlockProfile.from_json(profile.to_json())
+
+
 def check(layout, budget, node=UNLIMITED, is_supported=True):
     return check_layout(make_profile(), Mesh(layout), budget, node, lambda layout: is_supported)
 
@@ -65,6 +74,28 @@ def test_a_refusal_names_the_smallest_layout_that_is_admitted():
     assert has_code(check(Layout(stages=2), budget), "memory_use_layout", layout="stages=3")
     assert check(Layout(stages=3), budget) is None
     assert has_code(check(Layout(), budget, is_supported=False), "memory_no_layout")
+
+
+@pytest.mark.parametrize(
+    ("layout", "is_on_device", "expected"),
+    [
+        (Layout(), False, [4 * 50 + 50 + 4 * 20]),
+        (Layout(), True, [4 * 50 + 50 + 4 * 20]),
+        (Layout(stages=2), False, [14, 4 * 50 + 50 + 4 * 20]),
+        (Layout(weights=2), True, [4 * 50 + 50 + 4 * 20 + 2 * 100] * 2),
+    ],
+)
+def test_a_rank_counts_the_cache_and_the_weights_of_its_rollouts(layout, is_on_device, expected):
+    """The first four blocks are a reference. A cache is copied, one block at a time, when sequences finish."""
+    stages = ((0, 4), (4, 8)) if layout.stages > 1 else ((0, 8),)
+    ranks = estimate_ranks(replace(make_rollout_profile(), is_on_device=is_on_device), layout, stages)
+    assert [rank.activations // MB for rank in ranks] == expected
+
+
+def test_a_refusal_for_the_cache_names_the_rollout_batch_size():
+    refusal = check_layout(make_rollout_profile(), Mesh(Layout()), MemoryBudget(1200 * MB), UNLIMITED, bool)
+    assert has_code(refusal, "rollouts_cache", needs="200 MB", rows="64")
+    assert check(Layout(), MemoryBudget(1200 * MB)) is None
 
 
 def test_only_the_ranks_on_a_node_count_against_it():

@@ -16,12 +16,14 @@ from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.device.runtime import get_device, is_cpu_target
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, USED, read_pool
+from workers.data.rollouts import Rollouts
 from workers.memory.admission import HostMemory, check_device_layout, check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory, choose_hccl_scope, list_hccl_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
+from workers.rollouts.memory import measure_rollouts
 
 
 class MemoryPlanner:
@@ -40,6 +42,8 @@ class MemoryPlanner:
             self.device_bytes = limit
             process = _measure_device()
         is_ascend = work.device == "npu" and not is_cpu_target()
+        dataset = program.blocks.network.program.dataset
+        global_batch = work.shards * work.shard_batch
         self.profile = BlockProfile(
             program.traced.trace,
             program.optimizers.state_bytes,
@@ -53,6 +57,7 @@ class MemoryPlanner:
             has_half_sums=is_ascend and work.precision.gradients == "bf16",
             hccl_ranks=list_hccl_ranks(work),
             hccl_speeds=list_peer_speeds(work.hccl),
+            rollouts=measure_rollouts(dataset, program, global_batch) if isinstance(dataset, Rollouts) else None,
         )
 
     def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:

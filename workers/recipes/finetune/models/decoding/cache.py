@@ -1,12 +1,13 @@
 """What the layers keep of earlier tokens, and the forms that are the same on all devices."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from ..decoder import Decoder
+from ..delta_net import GatedDeltaNet
 from ..layers import Attention
 
 Forms = Mapping[type, Callable[..., Any]]
@@ -58,6 +59,15 @@ class Cache(ABC):
         self.starts = np.concatenate([each.starts for each in (self, *others)])[rows]
         for key, state in self.states.items():
             self.states[key] = self.take_rows([state, *(each.states.pop(key) for each in others)], rows)
+
+    def count_bytes(self, decoder: Decoder, itemsize: int) -> Iterator[tuple[Any, int]]:
+        """Yield a weight of each partition that has a state, and that state's bytes per sequence at full capacity."""
+        for _, cell in decoder.cells_and_names():
+            if isinstance(cell, Attention):
+                yield cell.k_proj.weight, 2 * self.capacity * cell.groups * cell.size * itemsize
+            elif isinstance(cell, GatedDeltaNet):  # in float32: the convolution's inputs, and the heads' matrices
+                inputs = sum(each.kernel.size for each in (cell.queries, cell.keys, cell.values))
+                yield cell.keys.kernel, 4 * (inputs + cell.keys.size * len(cell.values.kernel))
 
     @abstractmethod
     def take_rows(self, states: Sequence[Any], rows: Any) -> Any:
