@@ -29,6 +29,7 @@ from workers.compute.device.arrays import (
 )
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.device.statistics import digest_values, has_device_statistics
+from workers.compute.internals.compiler import run_graph
 from workers.numerics.state import Array, LazyArrays
 
 
@@ -136,7 +137,7 @@ class ZeroCopyTransfer:
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
         """See Transfer.run."""
-        return graph(*inputs)
+        return run_graph(graph, tuple(inputs))
 
 
 class HostCopies(LazyArrays):
@@ -276,7 +277,7 @@ class CopyTransfer:
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
         """See Transfer.run."""
         self.flush()
-        return graph(*inputs)
+        return run_graph(graph, tuple(inputs))
 
 
 def write(parameter: Parameter, array: Array) -> None:

@@ -1,11 +1,13 @@
-"""MindSpore's private compiler interfaces: progress reports, MindIR export and operator substitution."""
+"""MindSpore's private compiler interfaces: progress reports, calls, MindIR export and operator substitution."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from mindspore import Tensor, _c_expression, nn, ops
+import mindspore.nn.cell as cells
+from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, get_context, nn, ops
 from mindspore.nn.cell import _cell_graph_executor
 from mindspore.ops.function import random_func
 
@@ -19,6 +21,9 @@ except ImportError:  # MindSpore before 2.9
 
 COMPILERS = "GraphExecutor_", "JitExecutor_"
 """The compilers of graph mode and of `ms.jit`. Older versions of MindSpore have only the first."""
+CAN_SKIP_LOOKUP = __version__.startswith("2.10.")
+"""Whether `run_graph` has been compared with this version's `Cell.compile_and_run`."""
+_last_calls = WeakKeyDictionary[nn.Cell, object]()
 
 
 @contextmanager
@@ -45,6 +50,25 @@ def _add_report(compile_graph: Callable[..., Any], numbers: Iterator[int]) -> Ca
             return compile_graph(*args, **kwargs)
 
     return compile_and_report
+
+
+def run_graph(graph: Callable[..., Any], inputs: Sequence[Tensor]) -> Any:
+    """Call a graph. A cell in graph mode that repeats its last call skips the lookup in the compiler's cache.
+
+    That lookup takes about a millisecond, which is several percent of a small model's step.
+    """
+    is_compiled_cell = CAN_SKIP_LOOKUP and isinstance(graph, nn.Cell) and get_context("mode") == GRAPH_MODE
+    if not is_compiled_cell:
+        return graph(*inputs)
+    cell: nn.Cell = graph
+    arguments = [(each.shape, each.dtype) for each in inputs]
+    if _last_calls.get(cell) == (cell.phase, cell.arguments_key, arguments):
+        _cell_graph_executor._graph_executor.set_jit_config(cell.jit_config_dict or cells._DEFAULT_JIT_CONFIG)
+        return _cell_graph_executor(cell, *inputs, phase=cell.phase)
+    outputs = cell(*inputs)
+    if cell.compile_cache:  # MS_JIT=0 runs the cell as Python
+        _last_calls[cell] = cell.phase, cell.arguments_key, arguments
+    return outputs
 
 
 def compile_for_export(graph: nn.Cell, inputs: Sequence[Tensor]) -> None:
