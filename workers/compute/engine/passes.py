@@ -215,6 +215,7 @@ class PassRunner:
         """Complete model-parallel communication and raise any deferred error."""
         self.tp_group.raise_deferred()
         self.pipe.drain()
+        self.clock.tp_all_reduce = self.tp_group.seconds
         self.clock.bubble = self.pipe.waited
 
     def add_metrics(self, metrics: Mapping[str, float]) -> None:
