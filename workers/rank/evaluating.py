@@ -177,7 +177,8 @@ def _evaluate_dataset(generation: Generation) -> tuple[tuple[Header, ...], dict[
     """Return the headers that carry the results of the program's `evaluate`, and its metrics."""
     rank_state = generation.rank_state
     groups = generation.groups
-    evaluation = rank_state.engine.model.program.evaluate
+    model = rank_state.engine.model
+    evaluation = model.program.evaluate
     assert evaluation is not None
     work = rank_state.work
     store = OutputStore() if evaluation.metrics and groups.reports_loss else None
