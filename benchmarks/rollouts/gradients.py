@@ -1,0 +1,133 @@
+"""Gradients on fixed completions, compared with TRL's trainer. Run this module to regenerate the tests' fixtures.
+
+Both take one SGD step, so that the policy differs from the reference. The gradients of the second are compared.
+"""
+
+import json
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+from safetensors.numpy import load_file, save_file
+
+from benchmarks.peers.torch_run import run_torch
+from benchmarks.report import Report
+from service.settings import ROOT
+from tests.numerics.finetune.preferences import ALPHABET, FOLDER
+from tests.numerics.finetune.rollouts import PROMPTS, describe_job
+from tests.numerics.runs import train
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
+from workers.numerics.state import Array
+from workers.weights.reading import read_weights
+
+Json = dict[str, Any]
+TOLERANCE = 1e-5
+TENSOR_TOLERANCE = 1e-4
+"""A tensor with a tiny gradient, such as a gate of Gated DeltaNet, has the rounding errors of larger terms."""
+RATES = [0.5, 1024.0]
+"""The second is so large that the weights' own rounding does not hide the gradient."""
+FIRST = 3
+"""The models' configurations name lower ids as further stop tokens."""
+STOP = len(ALPHABET)
+LENGTHS = (4, 10, 7, 3, 1, 6, 10, 10, 2, 5, 5, 9)
+"""The longest are truncated, and one of the rewards is None for the length 3."""
+LORA = {"lora": 3, "lora_targets": "all-linear"}
+CASES: Mapping[str, tuple[str, Json]] = {
+    "defaults": ("llama", {}),
+    "kl": ("qwen3", LORA | {"kl_beta": 0.5, "temperature": 0.7, "reward_weights": ["2", "0.5"], "parts": 2}),
+    "full-kl": ("gemma3_text", {"kl_beta": 0.5, "scale_rewards": "batch", "mask_truncated_completions": True}),
+    "unscaled": ("qwen3_5_text", LORA | {"scale_rewards": "none"}),
+}
+"""Each case's model and options."""
+TRL_NAMES = {"kl_beta": "beta", "group_size": "num_generations"}
+SHARED_NAMES = ("temperature", "scale_rewards", "mask_truncated_completions", "max_completion_length")
+
+
+def list_completions() -> list[list[int]]:
+    """Return the token ids of a step's completions."""
+    rng = np.random.default_rng(0)
+    return [[*rng.integers(FIRST, STOP, n - 1).tolist(), FIRST if n == max(LENGTHS) else STOP] for n in LENGTHS]
+
+
+def describe_case(folder: Path, case: str) -> Json:
+    """Return the spec of two steps, each of which has all prompts in their order."""
+    return describe_job(folder, *CASES[case], PROMPTS[:4], steps=len(RATES), shuffle=False)
+
+
+def compute_gradients(folder: Path, case: str) -> dict[str, Array]:
+    """Return Muster's gradients."""
+    spec = describe_case(folder, case)
+    (folder / "completions.json").write_text(json.dumps(list_completions()))
+    spec["params"] |= {"completions": str(folder / "completions.json"), "rates": RATES}
+    train(ROOT / "tests/programs/fixed_completions", 1, folder, **spec, checkpoint={"every_steps": 1})
+    before, after = (read_step(folder, step) for step in (1, 2))
+    return {name: (before[name] - after[name]) / RATES[1] for name in before if (before[name] != after[name]).any()}
+
+
+def read_step(folder: Path, step: int) -> dict[str, Array]:
+    """Return the weights of a local run's checkpoint."""
+    storage = FolderStorage(folder / "storage")
+    read_weights(storage, find(storage, "local", step)).save(folder / f"step-{step}")
+    return load_file(folder / f"step-{step}" / "weights.safetensors")
+
+
+def convert_params(params: Json) -> Json:
+    """Return the request for trl_grpo.py that has the meaning of these options."""
+    names = TRL_NAMES | {name: name for name in SHARED_NAMES}
+    settings = {theirs: params[ours] for ours, theirs in names.items() if ours in params}
+    settings["reward_weights"] = [*map(float, params.get("reward_weights", ()))] or None
+    files, functions = zip(*(each.split(":") for each in params["reward"]), strict=True)
+    request = {name: params[name] for name in ("model", "data", "lora", "lora_targets") if name in params}
+    return request | {"rewards": files[0], "functions": functions, "settings": settings}
+
+
+def run_trl(request: Json) -> Json:
+    """Return the result of trl_grpo.py."""
+    return run_torch(str(ROOT / "benchmarks/peers/trl_grpo.py"), 1, [json.dumps(request)], timedelta(minutes=30))
+
+
+def compute_trl_gradients(folder: Path, case: str) -> dict[str, Array]:
+    """Return TRL's gradients, under the names of Muster's export."""
+    spec = describe_case(folder, case)
+    request = convert_params(spec["params"]) | {"completions": list_completions(), "gradients": str(folder / "found")}
+    request["settings"] |= {"optim": "sgd", "learning_rate": RATES[0], "lr_scheduler_type": "constant"}
+    request["settings"] |= {"max_grad_norm": 0, "max_steps": len(RATES), "shuffle_dataset": False}
+    request["settings"] |= {"per_device_train_batch_size": 6, "gradient_accumulation_steps": 2}
+    run_trl(request)
+    found = load_file(folder / "found")
+    return {name.removeprefix("base_model.model.").replace(".default", ""): each for name, each in found.items()}
+
+
+def measure_errors(found: Mapping[str, Array], expected: Mapping[str, Array]) -> tuple[float, float]:
+    """Return the relative errors of the whole gradient and of its worst tensor. Raises ValueError for other names."""
+    if found.keys() != expected.keys():
+        raise ValueError(f"only one side has gradients of {sorted(found.keys() ^ expected.keys())}")
+    errors, norms = np.array([[np.linalg.norm(found[name] - x), np.linalg.norm(x)] for name, x in expected.items()]).T
+    return float(np.linalg.norm(errors) / np.linalg.norm(norms)), float((errors / norms).max())
+
+
+def locate_fixture(case: str) -> Path:
+    """Return the file with TRL's gradients."""
+    return FOLDER / "grpo" / f"{case}.safetensors"
+
+
+def check_gradients(report: Report) -> None:
+    """Compare all cases with TRL."""
+    for case, (model, _) in CASES.items():
+        with TemporaryDirectory() as ours, TemporaryDirectory() as theirs:
+            whole, worst = measure_errors(
+                compute_gradients(Path(ours), case), compute_trl_gradients(Path(theirs), case)
+            )
+        goal = f"{model}, {case}: gradient within {TOLERANCE} of TRL's, and each tensor within {TENSOR_TOLERANCE}"
+        report.goal(goal, f"{whole:.1e}, {worst:.1e}", whole <= TOLERANCE and worst <= TENSOR_TOLERANCE)
+
+
+if __name__ == "__main__":
+    for name in CASES:
+        with TemporaryDirectory() as scratch:
+            locate_fixture(name).parent.mkdir(exist_ok=True)
+            save_file(compute_trl_gradients(Path(scratch), name), locate_fixture(name))

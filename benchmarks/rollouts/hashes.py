@@ -1,0 +1,147 @@
+"""The hashes of the weights and of the sampler's log-probabilities, across layouts and faults, on a tiny model."""
+
+import hashlib
+import json
+import os
+import random
+import signal
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from benchmarks.report import Report
+from tests.fork_servers import SERVERS
+from tests.numerics.finetune.rollouts import describe_job
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
+from workers.common.wire.reports import Record, Result
+from workers.local import LocalRun, run_local
+from workers.recipes.finetune import FOLDER
+
+Json = dict[str, Any]
+KILLS = 20
+STEPS_PER_KILL = 3
+LAYOUTS: Mapping[str, tuple[int, Json]] = {
+    "one rank": (1, {}),
+    "three replicas": (3, {}),
+    "tensor and pipeline parallelism": (4, {"tensor": 2, "stages": 2}),
+    "interleaved stages with ZeRO-1": (4, {"stages": 2, "schedule": "interleaved", "optimizer": 2}),
+    "ZeRO-3": (2, {"weights": 2}),
+}
+"""The ranks and the layout of each undisturbed run."""
+SAMPLER_METRICS = ("entropy", "sampler_mismatch", "eval_entropy")
+
+
+@dataclass(frozen=True)
+class Hashes:
+    """A run's results."""
+
+    weights: str
+    sampler: str
+    """Covers the log-probabilities of all completions, and the sampler's metrics in every attempt at a step."""
+
+
+def hash_run(result: Result, records: Iterable[Record], scratch: Path) -> Hashes:
+    """Return the hashes of a finished run."""
+    files = sorted((scratch / "storage").glob("**/rewards/*/*.json"))
+    if not files:
+        raise RuntimeError(f"no rewards are stored in {scratch}")
+    digests = [(path.parent.name, path.name, json.loads(path.read_bytes())["log_probabilities"]) for path in files]
+    metrics = sorted({(each.step, each.name, each.value) for each in records if each.name in SAMPLER_METRICS})
+    return Hashes(result.weights_sha256, hashlib.sha256(repr((digests, metrics)).encode()).hexdigest())
+
+
+def run_undisturbed(fields: Json, ranks: int, scratch: Path) -> Hashes:
+    """Train to completion."""
+    run = run_local(read_spec(FOLDER) | fields, FOLDER, ranks, scratch, servers=SERVERS)
+    return hash_run(run.result, run.records, scratch)
+
+
+def run_disturbed(fields: Json, scratch: Path, kills: int, last: tuple[int, Json] = (1, {}), seed: int = 0) -> Hashes:
+    """Kill and replace one of two ranks at seeded times, then kill both, and finish with the `last` ranks and layout.
+
+    After the first kill, the survivor trains alone for a step. The job needs `count_steps(kills)` steps.
+    """
+    spec = read_spec(FOLDER) | fields | {"checkpoint": {"every_steps": 2}}
+    first = LocalRun(spec, FOLDER, 2, scratch, SERVERS)
+    try:
+        _inject_faults(first, kills, random.Random(seed))
+    finally:
+        first.end()
+    second = LocalRun(spec | {"layout": last[1]}, FOLDER, last[0], scratch, SERVERS)
+    second.below = find(FolderStorage(scratch / "storage"), "local", None).number + 1
+    try:
+        second.wait_all(("ready",))
+        second.send_plan(1)
+        second.wait_all(("finished",), 1)
+    finally:
+        second.end()
+    report = second.ranks[0].report
+    if report.result is None or report.restored is None or not report.restored.step:
+        raise RuntimeError("the job did not restart from a checkpoint")
+    return hash_run(report.result, (each for rank in first.ranks + second.ranks for each in rank.records), scratch)
+
+
+def count_steps(kills: int) -> int:
+    """Return a length at which a job outlasts its faults."""
+    return STEPS_PER_KILL * (kills + 3)
+
+
+def _inject_faults(run: LocalRun, kills: int, rng: random.Random) -> None:
+    hosts = [0, 1]
+    generation = 1
+    run.wait_all(("ready",))
+    run.send_plan(generation)
+    for kill in range(kills):
+        time.sleep(rng.random() * _wait_for_step(run, hosts, generation))
+        os.kill(run.ranks[hosts.pop(rng.randrange(2))].report.pid, signal.SIGKILL)
+        if run.wait_all(("parked", "finished"), generation, hosts) == "finished":
+            raise RuntimeError(f"the job ended after {kill} of {kills} kills")
+        newcomer = run.add()
+        run.wait_all(("ready",), 0, [newcomer])
+        if kill == 0:
+            generation += 1
+            run.send_plan(generation, hosts)
+            _wait_for_step(run, hosts, generation)
+        hosts.append(newcomer)
+        generation += 1
+        run.send_plan(generation, hosts)
+    _wait_for_step(run, hosts, generation)
+
+
+def _wait_for_step(run: LocalRun, hosts: Sequence[int], generation: int) -> float:
+    """Wait until a generation has applied a step, and return the seconds that this took."""
+    run.wait_all(("training", "evaluating"), generation, hosts)
+    began = time.monotonic()
+    rank = run.ranks[hosts[0]]
+    with run.changed:
+        run.changed.wait_for(lambda: rank.report.applied > rank.report.entered or rank.report.failure or rank.exit)
+    return time.monotonic() - began
+
+
+def compare_hashes(report: Report, name: str, fields: Json, kills: int = KILLS, layouts: Any = LAYOUTS) -> None:
+    """Add the goal that a job has one pair of hashes in all layouts, and with faults."""
+    fields = fields | {"steps": count_steps(kills)}
+    found = {}
+    with TemporaryDirectory(prefix="rollouts-") as folder:
+        for number, (label, (ranks, layout)) in enumerate(layouts.items()):
+            found[label] = run_undisturbed(fields | {"layout": layout}, ranks, Path(folder, str(number)))
+        faults = f"{kills} kills, a rescale and a restart"
+        found[faults] = run_disturbed(fields, Path(folder, "faults"), kills, (2, {"stages": 2}))
+    for label, hashes in found.items():
+        report.row(f"{name}, {label}: weights and sampler", f"{hashes.weights[:8]} {hashes.sampler[:8]}", "", "")
+    count = len(set(found.values()))
+    report.goal(
+        f"{name}: one hash of weights and sampler in {len(layouts)} layouts and with {faults}", count, count == 1
+    )
+
+
+def check_hashes(report: Report) -> None:
+    """Run the tiny Qwen3 with LoRA, a KL term and validation prompts on CPUs."""
+    with TemporaryDirectory(prefix="rollouts-") as folder:
+        params = {"lora": 3, "lora_targets": "all-linear", "parts": 2, "kl_beta": 0.1, "validation": 0.2}
+        compare_hashes(report, "CPU", describe_job(Path(folder), "qwen3", params, evaluate_every=10))

@@ -1,0 +1,66 @@
+"""GRPO with real ranks: compared with TRL (benchmarks/rollouts/gradients.py), and across layouts and faults."""
+
+import json
+
+import pytest
+from safetensors.numpy import load_file
+
+from benchmarks.rollouts import gradients
+from benchmarks.rollouts.hashes import LAYOUTS, count_steps, run_disturbed, run_undisturbed
+from benchmarks.rollouts.mismatch import MAX_MISMATCH, measure_mismatch
+from tests.numerics.finetune.rollouts import FAMILIES, describe_job
+from tests.numerics.runs import train
+from workers.local import LocalFailed
+from workers.recipes.finetune import FOLDER as PROGRAM
+
+pytestmark = pytest.mark.mindspore
+LORA = {"lora": 3, "lora_targets": "all-linear"}
+TOGETHER = LORA | {"parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperature": 0.8, "scale_rewards": "batch"}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("case", gradients.CASES)
+def test_gradients_match_trl(tmp_path, case):
+    found = gradients.compute_gradients(tmp_path, case)
+    whole, worst = gradients.measure_errors(found, load_file(gradients.locate_fixture(case)))
+    assert whole < gradients.TOLERANCE
+    assert worst < gradients.TENSOR_TOLERANCE
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("model", FAMILIES)
+def test_the_sampler_has_the_probabilities_of_the_trained_weights(tmp_path, model):
+    first, second = measure_mismatch(tmp_path, model)
+    assert 0 < first < MAX_MISMATCH
+    assert 0 < second < MAX_MISMATCH
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    """A job with many features, and its hashes on one rank."""
+    folder = tmp_path_factory.mktemp("grpo")
+    fields = describe_job(folder, "qwen3", TOGETHER, steps=count_steps(1), evaluate_every=5)
+    return fields, run_undisturbed(fields, 1, folder)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", [*LAYOUTS][1:])
+def test_weights_and_sampler_are_bitwise_identical_in_any_layout(tmp_path, job, name):
+    fields, expected = job
+    ranks, layout = LAYOUTS[name]
+    assert run_undisturbed(fields | {"layout": layout}, ranks, tmp_path) == expected
+
+
+def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_path, job):
+    fields, expected = job
+    assert run_disturbed(fields, tmp_path, kills=1) == expected
+
+
+def test_a_job_whose_rewards_never_differ_fails_early_and_shows_its_completions(tmp_path):
+    spec = describe_job(tmp_path, "llama", {"max_completion_length": 2}, steps=1000)
+    (tmp_path / "rewards.py").write_text("vowels = brevity = lambda completions, **_: [0.1] * len(completions)")
+    with pytest.raises(LocalFailed, match=r"up to step 10 of this job: all completions .* \(mean 0.2 "):
+        train(PROGRAM, 1, tmp_path, **spec)
+    shown = json.loads(max(tmp_path.glob("storage/**/rollouts/*.json")).read_bytes())
+    assert shown["step"] == 10
+    assert [each["rewards"] for each in shown["completions"]] == [{"vowels": 0.1, "brevity": 0.1}] * 3

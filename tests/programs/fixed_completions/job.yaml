@@ -1,0 +1,2 @@
+name: fixed-completions
+program: program:build
