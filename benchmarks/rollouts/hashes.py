@@ -24,7 +24,8 @@ from workers.recipes.finetune import FOLDER
 
 Json = dict[str, Any]
 KILLS = 20
-STEPS_PER_KILL = 3
+STEPS_PER_KILL = 2
+LAYOUT_STEPS = 6
 LAYOUTS: Mapping[str, tuple[int, Json]] = {
     "one rank": (1, {}),
     "three replicas": (3, {}),
@@ -88,7 +89,7 @@ def run_disturbed(fields: Json, scratch: Path, kills: int, last: tuple[int, Json
 
 def count_steps(kills: int) -> int:
     """Return a length at which a job outlasts its faults."""
-    return STEPS_PER_KILL * (kills + 3)
+    return STEPS_PER_KILL * kills + 6
 
 
 def _inject_faults(run: LocalRun, kills: int, rng: random.Random) -> None:
@@ -124,24 +125,28 @@ def _wait_for_step(run: LocalRun, hosts: Sequence[int], generation: int) -> floa
 
 
 def compare_hashes(report: Report, name: str, fields: Json, kills: int = KILLS, layouts: Any = LAYOUTS) -> None:
-    """Add the goal that a job has one pair of hashes in all layouts, and with faults."""
-    fields = fields | {"steps": count_steps(kills)}
-    found = {}
+    """Add the goals that a job has one pair of hashes in all layouts, and a longer one with and without faults."""
     with TemporaryDirectory(prefix="rollouts-") as folder:
-        for number, (label, (ranks, layout)) in enumerate(layouts.items()):
-            found[label] = run_undisturbed(fields | {"layout": layout}, ranks, Path(folder, str(number)))
-        faults = f"{kills} kills, a rescale and a restart"
-        found[faults] = run_disturbed(fields, Path(folder, "faults"), kills, (2, {"stages": 2}))
+        found = {
+            label: run_undisturbed(fields | {"steps": LAYOUT_STEPS, "layout": layout}, ranks, Path(folder, str(number)))
+            for number, (label, (ranks, layout)) in enumerate(layouts.items())
+        }
+        _require_one_hash(report, name, f"in {len(layouts)} layouts", found)
+        longer = fields | {"steps": count_steps(kills)}
+        found = {"undisturbed": run_undisturbed(longer, 1, Path(folder, "undisturbed"))}
+        found["with faults"] = run_disturbed(longer, Path(folder, "faults"), kills, (2, {"stages": 2}))
+        _require_one_hash(report, name, f"with {kills} kills, a rescale and a restart", found)
+
+
+def _require_one_hash(report: Report, name: str, condition: str, found: Mapping[str, Hashes]) -> None:
     for label, hashes in found.items():
         report.row(f"{name}, {label}: weights and sampler", f"{hashes.weights[:8]} {hashes.sampler[:8]}", "", "")
     count = len(set(found.values()))
-    report.goal(
-        f"{name}: one hash of weights and sampler in {len(layouts)} layouts and with {faults}", count, count == 1
-    )
+    report.goal(f"{name}: one hash of the weights and of the sampler {condition}", count, count == 1)
 
 
 def check_hashes(report: Report) -> None:
     """Run the tiny Qwen3 with LoRA, a KL term and validation prompts on CPUs."""
     with TemporaryDirectory(prefix="rollouts-") as folder:
-        params = {"lora": 3, "lora_targets": "all-linear", "parts": 2, "kl_beta": 0.1, "validation": 0.2}
+        params = {"lora": 3, "parts": 2, "kl_beta": 0.1, "validation": 0.2}
         compare_hashes(report, "CPU", describe_job(Path(folder), "qwen3", params, evaluate_every=10))

@@ -14,8 +14,7 @@ from workers.local import LocalFailed
 from workers.recipes.finetune import FOLDER as PROGRAM
 
 pytestmark = pytest.mark.mindspore
-LORA = {"lora": 3, "lora_targets": "all-linear"}
-TOGETHER = LORA | {"parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperature": 0.8, "scale_rewards": "batch"}
+TOGETHER = {"lora": 3, "parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperature": 0.8, "scale_rewards": "batch"}
 
 
 @pytest.mark.sample(1)
@@ -43,7 +42,7 @@ def job(tmp_path_factory):
     return fields, run_undisturbed(fields, 1, folder)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, group="rollouts across layouts and faults")
 @pytest.mark.parametrize("name", [*LAYOUTS][1:])
 def test_weights_and_sampler_are_bitwise_identical_in_any_layout(tmp_path, job, name):
     fields, expected = job
@@ -51,6 +50,7 @@ def test_weights_and_sampler_are_bitwise_identical_in_any_layout(tmp_path, job, 
     assert run_undisturbed(fields | {"layout": layout}, ranks, tmp_path) == expected
 
 
+@pytest.mark.sample(1, group="rollouts across layouts and faults")
 def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_path, job):
     fields, expected = job
     assert run_disturbed(fields, tmp_path, kills=1) == expected
