@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
+from api.reward_files import name_reward_files
 from workers.common.jobfolder.data_files import name_files
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.messages.reason import Reason
@@ -15,7 +16,7 @@ from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.models import FAMILIES
 from workers.recipes.finetune.objectives import OBJECTIVES
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option, list_options
-from workers.recipes.finetune.settings import Params
+from workers.recipes.finetune.settings import OWN_OPTIONS, Params
 
 CONJUNCTIONS = (", ", " or "), ("、", " 或 ")
 DURATION_OPTIONS = ("warmup", "cooldown")
@@ -65,8 +66,8 @@ class JobOptions:
             "Training",
             ("Global batch size", "全局批大小"),
             (
-                "sequences per step over all ranks; the default grows if a rank would get none",
-                "所有 rank 每步处理的序列总数；若有 rank 分不到序列，默认值会自动增大",
+                "sequences per step over all ranks, 32 with rollouts; the default grows if a rank would get none",
+                "所有 rank 每步处理的序列总数，生成回答的训练目标默认为 32；若有 rank 分不到序列，默认值会自动增大",
             ),
             minimum=1,
             aliases=["--batch-size"],
@@ -86,8 +87,8 @@ class JobOptions:
             "Training",
             ("Micro-batch size", "Micro-batch 大小"),
             (
-                "sequences per forward pass; on NPUs, the default grows for short sequences in a large batch",
-                "每次前向计算的序列数；在 NPU 上，若序列较短且全局批较大，默认值会自动增大",
+                "sequences per forward pass; on NPUs and with rollouts, the default grows for short sequences",
+                "每次前向计算的序列数；在 NPU 上或生成回答时，若序列较短，默认值会自动增大",
             ),
             minimum=1,
             in_pretraining={"help": ("sequences per forward pass", "每次前向计算的序列数")},
@@ -121,7 +122,16 @@ class JobOptions:
         Option(
             "Training",
             ("Early stopping", "早停容忍次数"),
-            ("stop after this number of evaluations without a lower validation loss", "验证损失连续未下降的评估次数"),
+            (
+                "stop after this number of evaluations without a lower validation loss, or a higher reward with GRPO",
+                "验证损失连续未下降（GRPO 为奖励连续未上升）的评估次数",
+            ),
+            in_pretraining={
+                "help": (
+                    "stop after this number of evaluations without a lower validation loss",
+                    "验证损失连续未下降的评估次数",
+                )
+            },
             minimum=1,
         ),
     ] = None
@@ -130,7 +140,16 @@ class JobOptions:
         Option(
             "Training",
             ("Keep the best checkpoint", "保留最佳检查点"),
-            ("keep and export the checkpoint with the lowest validation loss", "保留并导出验证损失最低的检查点"),
+            (
+                "keep and export the checkpoint with the lowest validation loss, or the highest reward with GRPO",
+                "保留并导出验证损失最低（GRPO 为奖励最高）的检查点",
+            ),
+            in_pretraining={
+                "help": (
+                    "keep and export the checkpoint with the lowest validation loss",
+                    "保留并导出验证损失最低的检查点",
+                )
+            },
         ),
     ] = False
     keep_every: Annotated[
@@ -319,15 +338,21 @@ def format_help(option: Option) -> str:
     return f"{option.help[0]} (default: {default})" if default else option.help[0]
 
 
-def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], dict[str, str]]:
-    """Return the paths of all local files by name, and the name of each file option's file."""
+def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], dict[str, Any]]:
+    """Return the paths of all local files by name, and the options that name one of them."""
     paths = name_files(data, Path())
     names = {}
     for option in filter(options.get, FILE_OPTIONS):
         [path] = name_files(options[option], Path()).values()
         names[option] = f"{option}/{path.name}"  # a training file may have the same name
         paths[names[option]] = path
-    return paths, names
+    reward_paths, reward_options = name_reward_files(options)
+    return paths | reward_paths, names | reward_options
+
+
+def list_objectives(option: Option) -> list[str]:
+    """Return the objectives that take an option, or none if all do."""
+    return [objective for objective, names in OWN_OPTIONS.items() if option.name in names]
 
 
 def list_foreign_fields(command: str) -> list[str]:
@@ -361,7 +386,8 @@ def _complete_option(option: Option, spec: dict[str, Any]) -> Option:
     english, chinese = (
         text.replace("{objectives}", _join(list(OBJECTIVES), language)) for language, text in enumerate(option.help)
     )
-    return replace(option, help=(english, chinese), default=spec.get(option.name, option.default))
+    choices = list(OBJECTIVES) if option.name == "objective" else option.choices
+    return replace(option, help=(english, chinese), choices=choices, default=spec.get(option.name, option.default))
 
 
 SPEC_DEFAULTS = read_spec(FOLDER)[0]

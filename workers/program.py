@@ -417,6 +417,7 @@ class Context:
         ignore_columns: Sequence[str] = (),
         skip_bad_records: bool = False,
         prompts: bool = False,
+        max_validation: int | None = None,
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -440,6 +441,7 @@ class Context:
             _list_names(ignore_columns),
             skip_bad_records,
             prompts,
+            max_validation,
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes

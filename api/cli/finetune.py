@@ -1,6 +1,7 @@
 """The `finetune` command, the text form of its preview, and the parts that `pretrain` shares."""
 
 import json
+import reprlib
 from collections.abc import Callable, Iterator, Sequence
 from inspect import Parameter, signature
 from pathlib import Path
@@ -28,6 +29,8 @@ from workers.recipes.finetune.options import Option
 
 Json = dict[str, Any]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")]
+SHORT_TEXT = reprlib.Repr()
+SHORT_TEXT.maxstring = 80
 WEIGHTS_FLAGS = ("--source-weights", "--weights")
 RENAMED_FIELDS = {"phases": ("--phase",), "weights": WEIGHTS_FLAGS}
 """The flags of the request fields that have another name on the command line."""
@@ -91,7 +94,8 @@ def finetune(
     dry_run: Annotated[
         bool,
         typer.Option(
-            "--dry-run", help="show one sample with its loss mask; the full installation needs no service for this"
+            "--dry-run",
+            help="show one sample with its loss mask, and test any rewards; the full installation needs no service",
         ),
     ] = False,
     detach: Detach = False,
@@ -105,7 +109,10 @@ def finetune(
     if "template" in options:
         options["template"] = _read_template(options["template"])
     if dry_run:
-        show_preview(_create_preview(options), as_json, _show_sample)
+        result = _create_preview(options)
+        show_preview(result, as_json, _show_sample)
+        if errors := (result["preview"].get("reward_test") or {}).get("errors"):
+            fail("\n".join(f"error: {sanitize(error['text'])}" for error in errors))
         return
     with connect() as client:
         with upload_bar() as progress:
@@ -173,9 +180,16 @@ def show_preview(dry_run: Json, as_json: bool, show_data: Callable[[Json], None]
 
 
 def _show_sample(preview: Json) -> None:
-    print("First sample. The loss covers only the lines marked train.")
+    is_prompt = preview["sample"] and not any(span["is_trained"] for span in preview["sample"])
+    print("First prompt." if is_prompt else "First sample. The loss covers only the lines marked train.")
     for line, is_trained in format_sample(preview["sample"]):
         out.print(line, style="green" if is_trained else None, soft_wrap=True, highlight=False)
+    scored = [each for each in (preview.get("reward_test") or {}).get("completions", ()) if each["rewards"]]
+    if scored:
+        print("\nRewards of sample completions.")
+    for completion in scored:
+        rewards = ", ".join(f"{name}: {reward}" for name, reward in completion["rewards"].items())
+        print(sanitize(f"{rewards} | {SHORT_TEXT.repr(completion['text'])}"))
 
 
 def format_sample(spans: Sequence[Json]) -> Iterator[tuple[str, bool]]:

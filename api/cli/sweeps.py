@@ -27,6 +27,7 @@ from api.cli.upload_bar import upload_bar
 from api.client import Client, MusterError, Sweep, Trial, changed, locate_pretraining, locate_teacher, read_spec
 from api.connection import drop_none
 from api.finetune_options import FILE_OPTIONS
+from api.reward_files import locate_rewards
 from api.sdk.sweeps import PREFIX
 from workers.common.jobfolder.jobfile import as_text
 
@@ -124,6 +125,7 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
             files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
             options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
             options |= locate_teacher(options, folder) if isinstance(options.get("teacher"), str) else {}
+            options |= {"reward": locate_rewards(options["reward"], folder)} if options.get("reward") else {}
             adapter = options.get("adapter")
             if isinstance(adapter, str) and (folder / adapter).is_dir():
                 options["adapter"] = str((folder / adapter).absolute())

@@ -1,4 +1,4 @@
-"""The default micro-batch size of a fine-tuning job on NPUs, as pure functions of the request, the model and the data.
+"""The default micro-batch size on NPUs and of completions, as pure functions of the request, the model and the data.
 
 The host launches the same kernels for any number of tokens, so a short micro-batch leaves the device idle. The size
 affects the weights. It therefore depends on the ranks only if they could not run it, and the stored spec has it.
@@ -6,7 +6,14 @@ affects the weights. It therefore depends on the ranks only if they could not ru
 
 from api.finetune.devices import Choice
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Report
-from api.finetune.request import Json, RecipeRequest, count_model_copies, read_fields
+from api.finetune.request import (
+    Json,
+    RecipeRequest,
+    count_model_copies,
+    explain_batch_size,
+    read_fields,
+    read_on_policy,
+)
 from workers.common.jobfolder.aliases import MICRO_BATCH
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -21,11 +28,16 @@ MIN_ADVISED_FACTOR = 4
 def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Choice:
     """Complete the spec of a new job."""
     fields = read_fields(spec)
-    if fields is None or not _has_default_size(request) or fields.resources.device != "npu" or fields.start_from:
+    if fields is None or not _has_default_size(request) or fields.start_from:
+        return Choice(spec)
+    is_on_npu = fields.resources.device == "npu"
+    is_on_policy = read_on_policy(spec) is not None
+    if not (is_on_npu or is_on_policy):
         return Choice(spec)
     batch = _count_samples(fields)
-    # A default global batch size above NODE_RANKS was raised to give each rank one sample.
-    most = _find_size(batch, NODE_RANKS, batch) if request.has_batch_size else 1
+    # A raised default gives each rank one sample.
+    is_raised = not request.has_batch_size and bool(explain_batch_size(request, spec))
+    most = 1 if is_raised else _find_size(batch, NODE_RANKS, batch)
     if report.max_micro_batch_size is None:
         return Choice(spec, (Reason.of("finetune_micro_batch_unchecked"),) if most > 1 else ())
     size = _find_size(batch, NODE_RANKS, min(most, report.max_micro_batch_size))
@@ -36,7 +48,7 @@ def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Ch
     notes = []
     if size > 1:
         notes.append(Reason.of("finetune_micro_batch", size=size, tokens=MAX_MICRO_BATCH_TOKENS, count=batch // size))
-    if fitting > size and report.max_micro_batch_size >= MIN_ADVISED_FACTOR * size:
+    if is_on_npu and fitting > size and report.max_micro_batch_size >= MIN_ADVISED_FACTOR * size:
         notes.append(Reason.of("finetune_micro_batch_short", size=size, value=fitting, count=batch // fitting))
     return Choice(_set_size(spec, size) if size > 1 else spec, tuple(notes))
 

@@ -1,5 +1,6 @@
 """Checks of a recipe job's options, model and data that need neither MindSpore nor a weight download."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -7,18 +8,22 @@ from tempfile import TemporaryDirectory
 
 from api.finetune.model_checks import CheckedModel, check_model, check_teacher
 from api.finetune.pretrain_checks import check_pretraining
-from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Report, Span, refusing
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Refusal, Report, Span, refusing
+from api.finetune.request import count_model_copies
+from api.finetune.reward_checks import check_reward, create_reward_test
 from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
+from workers.data.rollouts import check_groups, choose_batch_size
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives import select_objective
-from workers.recipes.finetune.settings import Params, read_params
+from workers.recipes.finetune.settings import Params, read_params, require_context
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.prompts import describe_prompts, read_evaluation_prompts
 from workers.text.templates import is_template_file
+from workers.text.tokenizer import Tokenizer
 
 
 def run_preflight(
@@ -34,8 +39,23 @@ def run_preflight(
         if not params.is_pretraining:
             select_objective(params)  # it may refuse an option
     notes = _check_prompts(files[params.eval_prompts]) if params.eval_prompts and params.eval_prompts in files else []
+    if params.is_on_policy:
+        notes += _check_rollouts(spec, params, files)
     report = _check_training(spec, params, files, hub, max_records, access)
     return report.model_copy(update={"notes": [*report.notes, *map(Message.of, notes)]})
+
+
+def _check_rollouts(spec: JobFields, params: Params, files: Mapping[str, Path]) -> list[Reason]:
+    batch = spec.micro_batch_count * spec.shard_batch
+    if reason := check_groups(batch, params.group_size):
+        raise Refusal(reason, "global_batch_size")
+    with refusing("reward"):
+        for reward in params.reward:
+            check_reward(reward, files, has_own_python=bool(spec.python))
+    notes = [Reason.of("rewards_not_run")] if params.reward else []
+    count = math.ceil(batch / (params.rollout_batch_size or choose_batch_size(batch, params.group_size)))
+    copies = count_model_copies(spec)
+    return [*notes, Reason.of("rollouts_few_batches", count=count, copies=copies)] if count < copies else notes
 
 
 def _check_prompts(path: Path) -> list[Reason]:
@@ -79,6 +99,9 @@ def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Previ
     length = params.length
     if found and found.is_complete and found.counts.records + found.counts.skipped < MAX_RECORDS:
         length = found.counts.length
+    elif found and found.prompts:  # both have read these, and `length` is usually far above all prompts
+        length = max(len(each.ids) for each in found.prompts)
+    length += params.max_completion_length if params.is_on_policy else 0
     sequences = 2 if select_objective(params).select_text_options(model.vocab_size, 1).get("pairs") else 1
     return max(1, MAX_MICRO_BATCH_TOKENS // (sequences * length))
 
@@ -96,9 +119,11 @@ def _check_data(
         options = select_objective(params).select_text_options(model.vocab_size, batch)
         training, validation = ([files[name] for name in names] for names in (params.data, held_out))
         found = preview(training, model.tokenizer, TextOptions(**options), max_records, validation)
+        if params.is_on_policy:
+            require_context(params, model.config.values, found.counts.length)
         if found.is_complete:
             _require_validation(spec, found.counts.validation_samples)
-            extent = _describe_steps(spec, found, params.warmup)
+            extent = _describe_steps(spec, found, params)
         else:
             extent = [Reason.of("finetune_partial", count=max_records)]
     return Report(
@@ -108,6 +133,7 @@ def _check_data(
         skipped=dict(found.skipped),
         notes=[Message.of(note) for note in (*found.notes, *extent)],
         max_micro_batch_size=_find_max_micro_batch_size(params, model, found),
+        reward_test=create_reward_test(found.prompts, Tokenizer(model.tokenizer)) if params.reward else None,
     )
 
 
@@ -126,8 +152,11 @@ def _require_validation(spec: JobFields, amount: float) -> None:
         raise ValueError(Reason.of("finetune_no_validation"))
 
 
-def _describe_steps(spec: JobFields, found: Preview, warmup: float) -> list[Reason]:
-    sampling = Sampling(found.counts.train_samples, spec.micro_batch_count, spec.shard_batch, spec.seed)
+def _describe_steps(spec: JobFields, found: Preview, params: Params) -> list[Reason]:
+    group = params.group_size if params.is_on_policy else 1
+    sampling = Sampling(found.counts.train_samples * group, spec.micro_batch_count, spec.shard_batch, spec.seed)
     steps = sampling.steps_total(spec.steps, spec.epochs)
     batch = spec.micro_batch_count * spec.shard_batch
-    return [Reason.of("finetune_steps", steps=steps, batch=batch), *check_warmup(steps, warmup)]
+    notes = [Reason.of("finetune_steps", steps=steps, batch=batch), *check_warmup(steps, params.warmup)]
+    sizes = {"group": group, "prompts": batch // group, "validation": found.counts.validation_samples * group}
+    return [*notes, Reason.of("rollouts_step_size", **sizes)] if params.is_on_policy else notes

@@ -73,6 +73,25 @@ class Plan(BaseModel):
     """The estimated size of the frozen weights, which the job stores once."""
 
 
+class SampleCompletion(BaseModel):
+    """A text on which a dry run tests the reward functions."""
+
+    text: str
+    token_ids: list[int]
+    rewards: dict[str, float | None] = {}
+    """By the function's name. Empty in a response, because the service runs no reward function."""
+
+
+class RewardTest(BaseModel):
+    """What the reward functions get for one prompt. The CLI and the SDK call them, and add the results."""
+
+    prompt: list[dict[str, Any]] | str
+    columns: dict[str, Any]
+    completions: list[SampleCompletion]
+    """The record's answer, if it has one, and wrong completions."""
+    errors: list[Message] = []
+
+
 class Report(BaseModel):
     """The model's current commit, the first sample, and record and token counts. Empty where a check was skipped."""
 
@@ -85,9 +104,10 @@ class Report(BaseModel):
     trained_parameters: int | None = None
     """The model's size, if all of it is trained."""
     max_micro_batch_size: int | None = None
-    """In fine-tuning, the most samples that a micro-batch on an NPU gets by default."""
+    """In fine-tuning, the most samples that a micro-batch on an NPU, or one of completions, gets by default."""
     plan: Plan | None = None
     """Only for pretraining."""
+    reward_test: RewardTest | None = None
 
 
 class Refusal(ValueError):

@@ -6,6 +6,7 @@ and the steps of `build_spec`.
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
@@ -22,6 +23,7 @@ from api.finetune_options import (
     format_help,
     list_foreign_fields,
 )
+from api.reward_files import REWARD_FOLDER
 from workers.common.jobfolder.aliases import GLOBAL_BATCH, rename_aliases
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason
@@ -29,12 +31,15 @@ from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveIn
 from workers.common.spec.model import JobFields, Layout, Priority, Section
 from workers.common.spec.validation import PLACEHOLDERS, SpecDraft
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option
+from workers.recipes.finetune.settings import Params, read_params, split_reward
 
 Json = dict[str, Any]
 MAX_OVERRIDE_CHARACTERS = 8192
 """Of all overrides together, which are parsed as YAML."""
 SIZING_FIELDS = ("ranks", "layout", "redundancy", "shards", "shard_batch", "resources", "precision", "placement")
 """The fields from which the batch size and the device are chosen."""
+ON_POLICY_BATCH = 32
+"""Completions per step by default, rounded up to whole groups."""
 ModelName = Annotated[str, Field(min_length=1, max_length=4096)]
 
 
@@ -100,6 +105,8 @@ def _create_field(option: Option) -> Any:
         kinds[str] = Literal[*option.choices]
     if option.name in ("tokens", *DURATION_OPTIONS):
         kinds[str] = int | float | str
+    if option.name == "reward_weights":
+        kinds[list] = float | str | list[float | str]
     return kinds.get(option.kind, option.kind) | None, Field(None, description=format_help(option))
 
 
@@ -117,22 +124,66 @@ class FinetuneRequest(Options):
     """A Hugging Face model id, or the absolute path of a model folder on every node."""
     data: Annotated[dict[str, str] | list[str], Field(min_length=1)]
     """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node.
-    The files that `validation_data` and `eval_prompts` name are not trained on."""
+    The files that `validation_data` and `eval_prompts` name are not trained on. Neither are those whose names start
+    with `reward-code`: the files that `reward` names, as in reward-code/rewards.py:correct, and what they need."""
 
 
 def build_spec(request: FinetuneRequest) -> Json:
     """Return the job spec without its bundle and the choices of `auto`. Raises ValueError for an invalid option."""
     params = request.select_params()
     others = [params[name] for name in FILE_OPTIONS if name in params]
+    others += [name for name in request.data if name.startswith(REWARD_FOLDER) and "reward" in params]
+    training = [name for name in request.data if name not in others]
     fields = {
-        "name": derive_name(PurePath(request.model).name, PurePath(next(iter(request.data))).stem),
-        "params": {"model": request.model, **params, "data": [name for name in request.data if name not in others]},
+        "name": derive_name(PurePath(request.model).name, PurePath([*training, *others][0]).stem),
+        "params": {"model": request.model, **params, "data": training},
         "data": select_uploads(request.data, others),
     }
     spec = apply_options(request, SPEC_DEFAULTS | fields)
     if isinstance(spec.get("params"), dict) and spec["params"].get("objective") == PRETRAIN:
         raise ValueError(explain_foreign_field(FINETUNE, f"objective {PRETRAIN}"))
-    return fit_to_ranks(request, spec)
+    return fit_to_ranks(request, _add_on_policy_defaults(request, spec))
+
+
+def read_on_policy(spec: Json) -> Params | None:
+    """Return the params of a job that trains on its own completions. The preflight reports invalid ones."""
+    with suppress(ValueError):
+        params = read_params(spec["params"]) if isinstance(spec.get("params"), dict) else None
+        return params if params and params.is_on_policy else None
+    return None
+
+
+def _choose_default_batch(spec: Json) -> int:
+    params = read_on_policy(spec)
+    return _round_up(ON_POLICY_BATCH, params.group_size) if params else int(SPEC_DEFAULTS[GLOBAL_BATCH])
+
+
+def _add_on_policy_defaults(request: RecipeRequest, spec: Json) -> Json:
+    """Give a step whole groups. With rewards, judge the model by them: the loss is near zero whatever it learns."""
+    params = read_on_policy(spec)
+    if params is None:
+        return spec
+    defaults: Json = {} if request.has_batch_size else {GLOBAL_BATCH: _choose_default_batch(spec)}
+    is_monitored = spec.get("keep_best") or spec.get("early_stopping")
+    if params.reward and is_monitored and not request.has_override("keep_best"):
+        defaults["keep_best"] = {"metric": "eval_reward", "mode": "max"}
+    detects_spikes = spec.get("on_anomaly") in ("skip", "rollback")
+    if params.reward and detects_spikes and isinstance(limits := spec.get("anomaly") or {}, dict):
+        defaults["anomaly"] = {"loss_factor": 0} | limits
+    return spec | defaults
+
+
+def _round_up(value: int, multiple: int) -> int:
+    return math.ceil(value / multiple) * multiple
+
+
+def explain_reward_files(spec: Json) -> list[Reason]:
+    """Return a note on the uploads that came with the rewards' own files."""
+    params = read_on_policy(spec)
+    named = {split_reward(each)[0] for each in params.reward} if params else set()
+    uploads = spec.get("data") if named and isinstance(spec.get("data"), dict) else None
+    others = [name for name in uploads or () if name.startswith(REWARD_FOLDER) and name not in named]
+    return [Reason.of("reward_files_added", count=len(others), names=", ".join(others[:20]))] if others else []
 
 
 def apply_options(request: RecipeRequest, spec: Json, converted: Iterable[str] = ()) -> Json:
@@ -159,8 +210,9 @@ def fit_to_ranks(request: RecipeRequest, spec: Json) -> Json:
     return _add_device_options(_fit_batch_size(request, spec), device, request.precision or JobOptions.precision)
 
 
-def explain_batch_size(request: RecipeRequest, spec: Json, default: int = SPEC_DEFAULTS[GLOBAL_BATCH]) -> list[Reason]:
+def explain_batch_size(request: RecipeRequest, spec: Json, default: int | None = None) -> list[Reason]:
     """Return a note if `fit_to_ranks` has raised the default batch size."""
+    default = default or _choose_default_batch(spec)
     if request.has_batch_size or spec[GLOBAL_BATCH] == default:
         return []
     return [Reason.of("finetune_batch_raised", batch=spec[GLOBAL_BATCH], default=default)]
@@ -213,8 +265,10 @@ def _drop_automatic_layout(fields: JobFields) -> JobFields:
 def _fit_batch_size(request: RecipeRequest, spec: Json) -> Json:
     """Give each rank a micro-batch. The batch size changes the result, so only a default that fails is raised."""
     size = rename_aliases(spec).get("shard_batch")
+    params = read_on_policy(spec)
+    group = params.group_size if params else 1
     if not request.has_batch_size and isinstance(size, int) and size > 0:
-        spec = spec | {GLOBAL_BATCH: math.ceil(spec[GLOBAL_BATCH] / size) * size}
+        spec = spec | {GLOBAL_BATCH: _round_up(spec[GLOBAL_BATCH], math.lcm(size, group))}
     fields = read_fields(spec)
     if fields is None:
         return spec
@@ -225,7 +279,7 @@ def _fit_batch_size(request: RecipeRequest, spec: Json) -> Json:
     is_accepted = not needs_micro_batches and fields.busy_ranks >= fields.ranks.most
     if is_accepted or fields.micro_batch_count >= copies:
         return spec
-    least = copies * fields.shard_batch
+    least = _round_up(copies * fields.shard_batch, math.lcm(fields.shard_batch, group))
     if request.has_batch_size:
         batch = fields.micro_batch_count * fields.shard_batch
         raise ValueError(Reason.of("finetune_batch", batch=batch, count=fields.max_ranks, least=least))

@@ -132,5 +132,6 @@ def _read_options(spec: Json) -> Json:
     uploads = spec.get("data") or {}
     contents = {name: uploads.get(getattr(params, name), getattr(params, name)) for name in FILE_OPTIONS}
     contents["data"] = [uploads.get(name, name) for name in params.data]
+    contents["validation"] = params.validation, params.max_validation
     contents["held_out_samples"] = params.held_out_samples
     return {**vars(params), **contents, "lora_targets": set(params.lora_targets)}

@@ -79,7 +79,8 @@ def _check_bundle_files(draft: SpecDraft, data: bytes) -> Iterator[Json]:
             bundle.check_program(data, program)
         except bundle.BundleError as error:
             yield field_error("program", program, Reason.from_error(error))
-    if python is not None and python.endswith(".txt") and not bundle.has_file(data, python):
+    is_uploaded = python in draft.fields.data
+    if python is not None and python.endswith(".txt") and not (is_uploaded or bundle.has_file(data, python)):
         yield field_error("python", python, Reason.of("python_file_missing"))
 
 

@@ -60,6 +60,25 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
 
 
+def test_the_form_offers_an_objectives_options_and_uploads_its_rewards(site, tmp_path):
+    bench, open_page = site
+    page = open_page("en", "/finetune")
+    (tmp_path / "rewards.py").write_text("def length(completions, **_): ...")
+    page.get_by_label("Model", exact=True).fill(str(write_model(tmp_path / "base")))
+    page.get_by_label("Data files").set_input_files(write_chats(tmp_path / "chats.jsonl"))
+    page.get_by_text("More options").click()
+    expect(page.get_by_label("Group size")).to_be_hidden()
+    page.get_by_label("Objective").select_option("dpo")
+    page.get_by_label("DPO beta").fill("0.5")  # GRPO would refuse it
+    page.get_by_label("Objective").select_option("grpo")
+    page.get_by_label("Rewards", exact=True).fill("rewards.py:length, format")
+    page.get_by_label("Reward files").set_input_files(tmp_path / "rewards.py")
+    page.get_by_role("button", name="Start fine-tuning").click()
+    job = page.locator("#job").get_attribute("data-job", timeout=TIMEOUT_MS)
+    params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
+    assert (params["reward"], params["data"]) == (["reward-code/rewards.py:length", "format"], ["chats.jsonl"])
+
+
 @pytest.mark.parametrize(
     ("locale", "label", "chosen", "idle"),
     [

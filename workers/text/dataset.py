@@ -36,7 +36,7 @@ RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
 """The options that decide which records and fields are read."""
 TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "prompts", "mask_empty_think")
 SHRINK_MULTIPLE = 8
-PREVIEW_PROMPTS = 2
+PREVIEW_PROMPTS = 100
 DROP_CODES = ("text_dropped_long", "text_dropped_empty", "prompts_dropped_long")
 LOCATION = struct.Struct("<3q")
 """A document's file, its line or row, and whether that is a row."""
@@ -172,7 +172,7 @@ class Preview:
     is_complete: bool
     skipped: Mapping[str, list[int]]
     prompts: Sequence[PromptSample] = ()
-    """The first training prompts, with the option `prompts`."""
+    """The first prompts of the files, with the option `prompts`."""
 
 
 def load_dataset(
@@ -228,7 +228,9 @@ def preview(
         sequences = split_pair(first) if options.pairs else [first]
         prompts = []
         if isinstance(data, PromptData):
-            prompts = [data.train[index] for index in range(min(len(data.train), PREVIEW_PROMPTS))]
+            indices = np.arange(min(data.counts.documents, PREVIEW_PROMPTS))
+            samples = PromptSamples(_open_documents(folder), indices, encoder.summary.columns)
+            prompts = [samples[index] for index in range(len(samples))]
             sequences = [~prompts[0].ids]
         spans = [span for tokens in sequences for span in _decode_spans(tokens, decoder)]
     notes = [Reason.of("text_pair_preview")] if options.pairs else []
@@ -303,11 +305,15 @@ def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
                 writer.append(sample)
 
 
+def _limit_validation(count: int, options: TextOptions) -> float:
+    return min(options.validation, (options.max_validation or count) / count)
+
+
 def _split_documents(
     documents: RaggedArray, summary: Summary, options: TextOptions
 ) -> tuple[Iterable[int], Iterable[int]]:
     count = len(documents)
-    fraction = options.validation
+    fraction = _limit_validation(count, options)
     if summary.held_out:
         return range(count - summary.held_out), range(count - summary.held_out, count)
     if not (options.group_duplicates and fraction):
@@ -363,6 +369,8 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
     columns = ", ".join(map(repr, summary.columns))
     notes = [Reason.of("prompts_summary", **asdict(counts), columns=f"[{columns}]")]
     notes += summary.describe_warnings(options.length)
+    if _limit_validation(summary.documents, options) < options.validation:
+        notes.append(Reason.of("prompts_validation_limited", count=options.max_validation))
     if summary.is_template_replaced:
         notes.append(Reason.of("text_template_replaced"))
     stops = {*summary.stop_tokens.values(), *(read_eos_ids(tokenizer) if tokenizer else ())}

@@ -76,6 +76,7 @@ class TextOptions:
     ignore_columns: tuple[str, ...] = ()
     skip_bad_records: bool = False
     prompts: bool = False
+    max_validation: int | None = None
 
     def map_columns(self) -> ColumnMap:
         """Return the mapping of a record's columns to the fields of the schemas."""
@@ -85,6 +86,7 @@ class TextOptions:
 
     def __post_init__(self) -> None:
         """Validate the values, which usually come from a job's untyped `params`."""
+        limit = 1 if self.max_validation is None else self.max_validation
         checks = {
             "length": (type(self.length) is int and self.length >= 1, "1, 2, 3, ..."),
             "pack": (self.pack in (True, False), "true | false"),
@@ -92,6 +94,7 @@ class TextOptions:
             "prompts": (not (self.prompts and (self.pack or self.pairs)), "false, or pack=False and pairs=False"),
             "min_packed_samples": (type(self.min_packed_samples) is int, "0, 1, 2, ..."),
             "validation": (type(self.validation) in (int, float) and 0 <= self.validation < 1, "0 <= validation < 1"),
+            "max_validation": (type(limit) is int and limit >= 1, "None, 1, 2, 3, ..."),
             "rename_columns": (_are_names(chain(*self.rename_columns.items())), '{"old name": "new name", ...}'),
             "ignore_columns": (_are_names(self.ignore_columns), '["name", ...]'),
             "skip_bad_records": (self.skip_bad_records in (True, False), "true | false"),

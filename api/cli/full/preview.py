@@ -20,6 +20,7 @@ from api.finetune.report import Refusal
 from api.finetune.request import FinetuneRequest, Json, RecipeRequest, build_spec, explain_batch_size
 from api.finetune.source_checks import PATH_DEPENDENT, SourceAccess
 from api.finetune_options import FILE_OPTIONS, name_inputs
+from api.reward_files import try_rewards
 from service.admission.supply import Supply
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import format_errors
@@ -48,7 +49,7 @@ def preview_locally(options: Json) -> Json:
     spec = build_spec(request)
     choice = _complete_spec(request, spec, explain_batch_size(request, spec), Client.resolve_finetune)
     limit = None if spec["params"].get("skip_bad_records") else DRY_RUN_RECORDS  # to list every line that the job skips
-    return _check_spec(request, choice, files, limit)
+    return try_rewards(_check_spec(request, choice, files, limit), files)
 
 
 def preview_pretraining_locally(model: str, sources: list[str] | None, options: Json) -> Json | None:

@@ -15,7 +15,15 @@ from api.finetune.memory import check_npu_memory, find_npu_memory
 from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.finetune.report import Refusal, Report
-from api.finetune.request import FinetuneRequest, Json, RecipeRequest, build_spec, explain_batch_size, read_fields
+from api.finetune.request import (
+    FinetuneRequest,
+    Json,
+    RecipeRequest,
+    build_spec,
+    explain_batch_size,
+    explain_reward_files,
+    read_fields,
+)
 from api.rest.access import Principal, resolve_team
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
@@ -85,14 +93,16 @@ def finetune(
     """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it.
 
     The first `warnings` name the device, the precision and the batch size that were chosen. With `preflight=false`,
-    the model and the data are not checked, `preview` is empty, and the default micro-batch size is 1 on NPUs too.
+    the model and the data are not checked, `preview` is empty, and the default micro-batch size is always 1.
+    The service never runs reward functions.
     """
     if dry_run:
         skip_audit_log(by.request)
     with refusing_options():
         spec = build_spec(request)
     attempt = Attempt(by, dry_run, preflight, idempotency_key)
-    return _submit_request(request, spec, explain_batch_size(request, spec), back, attempt)
+    notes = [*explain_batch_size(request, spec), *explain_reward_files(spec)]
+    return _submit_request(request, spec, notes, back, attempt)
 
 
 @router.post("/v1/pretrain", status_code=201, responses=RESPONSES)

@@ -22,6 +22,7 @@ const choice = document.getElementById("choice");
 const BOOLEANS = new Map([["true", true], ["false", false]]);
 let latestChoice = 0;
 const inputs = [...form.querySelectorAll("input, select[name], textarea[name]")];
+const isOffered = (input) => !input.closest("[data-objectives][hidden]");
 const setBusy = (isBusy) => form.querySelectorAll("button").forEach((button) => { button.disabled = isBusy; });
 
 function showStatus(message, lines = [], isError = false) {
@@ -39,7 +40,7 @@ function readValue(input) {
 
 /** Return the options that have a value. The program supplies the defaults. */
 async function readOptions(command) {
-  const entries = inputs.filter((input) => input.type !== "file" && input.value.trim())
+  const entries = inputs.filter((input) => input.type !== "file" && input.value.trim() && isOffered(input))
     .map((input) => [input.name, readValue(input)]);
   const overrides = splitLines(form.elements.overrides.value);
   return { ...Object.fromEntries(entries), ...await command.readFields(), team: team.value || null, overrides };
@@ -48,10 +49,10 @@ async function readOptions(command) {
 /** Upload all files. Return `data`, and the options that name one of its files. */
 async function uploadFiles() {
   const digests = new Map(), options = {};
-  for (const input of inputs.filter((each) => !("inline" in each.dataset))) {
+  for (const input of inputs.filter((each) => !("inline" in each.dataset) && isOffered(each))) {
     for (const file of input.files ?? []) {
       const name = input.name === "data" ? file.name : `${input.name}/${file.name}`;
-      if (input.name !== "data") options[input.name] = name;
+      if (!input.multiple) options[input.name] = name;
       if (digests.has(name)) throw new ExpectedError(fill(words.tune_duplicate, { file: file.name }));
       showStatus(fill(words.tune_uploading, { file: file.name }));
       digests.set(name, await upload(file, (_, value, max) => { Object.assign(bar, { max, value, hidden: false }); }));

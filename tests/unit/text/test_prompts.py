@@ -103,3 +103,8 @@ def test_the_preview_shows_the_rendered_prompt(model, tmp_path):
     path = write_records(tmp_path, {"prompt": USER, "answer": "4"})
     shown = preview([path], model, TextOptions(99, pack=False, prompts=True))
     assert (shown.spans, shown.prompts[0].columns) == ([(RENDERED, False)], {"answer": "4"})
+
+
+def test_the_validation_split_can_be_limited(load):
+    data = load(*({"prompt": str(number)} for number in range(40)), validation=0.5, max_validation=3, template="plain")
+    assert (len(data.train), len(data.validation), list_codes(data.notes)) == (37, 3, ["prompts_validation_limited"])

@@ -57,6 +57,7 @@ ROLLOUT_OPTIONS = (
     "temperature",
     "mask_truncated_completions",
     "rollout_batch_size",
+    "max_validation",
 )
 OWN_OPTIONS = {
     "dpo": ("dpo_beta",),
@@ -68,10 +69,11 @@ GRPO_LEARNING_RATE = 1e-6
 GRPO_LORA_LEARNING_RATE = 1e-5
 DISTILL_LEARNING_RATE = 1e-5
 DISTILL_LORA_LEARNING_RATE = 3e-4
+MAX_VALIDATION_PROMPTS = 64
 BRANCH_FIELDS = ("schedule_steps", "cooldown_floor", "keeps_held_out")
 UNNAMED_VALIDATION = "validation"
 PLAIN_FIELDS = {
-    FINETUNE: ("model", "data", "config"),
+    FINETUNE: ("model", "data", "config", "max_validation"),
     PRETRAIN: ("model", "sources", "weights", "phases", "config", "objective", *BRANCH_FIELDS),
 }
 """The fields of `Params` that each command's jobs may have besides its options."""
@@ -97,6 +99,8 @@ class Params:
     """The rate at the end of the cooldown, if not `min_learning_rate`, which also determines earlier rates."""
     keeps_held_out: bool = False
     """Whether the sources hold samples out although there are validation files, as after a branch has added some."""
+    max_validation: int | None = None
+    """The most prompts that `validation` holds out. There is a limit by default, unless that fraction is given."""
     revision: Annotated[
         str | None,
         Option(
@@ -299,7 +303,10 @@ class Params:
         Option(
             "Data",
             ("Maximum sequence length", "最大序列长度"),
-            ("maximum sequence length, in tokens; longer chats are truncated", "单位为 token，更长的对话会被截断"),
+            (
+                "maximum sequence length, in tokens; longer chats are truncated, and longer prompts are dropped",
+                "单位为 token，更长的对话会被截断，更长的提示词会被丢弃",
+            ),
             minimum=2,
             aliases=["--max-length"],
             in_pretraining={
@@ -855,6 +862,12 @@ def name_rewards(rewards: Sequence[str]) -> list[str]:
     return [name if functions.count(name) == 1 else f"{name}_{index}" for index, name in enumerate(functions, 1)]
 
 
+def _format_numbers(value: Any) -> Any:
+    """Return the numbers of YAML or JSON as the strings of a list option."""
+    items = value if isinstance(value, list | tuple) else [value]
+    return [str(item) if type(item) in (int, float) else item for item in items]
+
+
 def _is_number(text: str) -> bool:
     try:
         return math.isfinite(float(text))
@@ -935,6 +948,8 @@ def read_params(given: Mapping[str, Any]) -> Params:
     config = values.get("config", {})
     require(isinstance(model, str) if model else config, "params.model", model, "a model id or folder")
     require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
+    if "reward_weights" in values:
+        values["reward_weights"] = _format_numbers(values["reward_weights"])
     values |= {item.name: item.read(values[item.name]) for item in options if item.name in values}
     values = _apply_pretraining(values) if command == PRETRAIN else _apply_finetuning(values)
     defaults = {item.name: item.default for item in options}
@@ -1035,11 +1050,23 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
         values = {"learning_rate": rate, "group_size": 1} | values
     if objective in ON_POLICY:
         _check_rollouts(values)
+        values = {"max_validation": None if "validation" in values else MAX_VALIDATION_PROMPTS} | values
     if objective == "grpo":  # as in TRL
         _check_rewards(values)
         rate = GRPO_LORA_LEARNING_RATE if uses_lora else GRPO_LEARNING_RATE
         return {"learning_rate": rate, "warmup": 0.0, "schedule": "linear"} | values
     return values
+
+
+def require_context(params: Params, config: Mapping[str, Any], longest: int) -> None:
+    """Raise ValueError unless the longest prompt and a whole completion fit the model's context."""
+    context = config.get("max_position_embeddings")
+    fits = not isinstance(context, int) or longest + params.max_completion_length <= context
+    expected = (
+        f"at most the model's context of {context} tokens minus the longest prompt's {longest}; "
+        "lower it, or lower params.length to drop long prompts"
+    )
+    require(fits, "params.max_completion_length", params.max_completion_length, expected)
 
 
 def _check_rollouts(values: Mapping[str, Any]) -> None:

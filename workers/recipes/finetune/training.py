@@ -18,7 +18,7 @@ from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
 from .options import require
-from .settings import Params, create_optimizer, derive_teacher_params, read_params
+from .settings import Params, create_optimizer, derive_teacher_params, read_params, require_context
 
 if TYPE_CHECKING:
     from muster import Context
@@ -78,6 +78,8 @@ def prepare_finetuning(ctx: "Context", params: Params, base: Any, objective: Obj
     options = objective.select_text_options(config.vocab_size, ctx.batch)
     folder = base.folder if base else None
     data = ctx.text_dataset(params.data, folder, validation_files=params.validation_data or (), **options)
+    if params.is_on_policy:
+        require_context(params, config.values, data.counts.length)
     root = Scope(ctx, config, params, base.list_tensors() if base else (), getattr(base, "extension", None))
     model = create_model(family, root)
     if params.teacher:

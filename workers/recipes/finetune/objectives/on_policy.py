@@ -26,7 +26,8 @@ class OnPolicy(Objective):
 
     def select_text_options(self, vocab_size: int, batch: int) -> dict[str, Any]:
         """Read prompts."""
-        return select_data_options(self.params, vocab_size) | {"pack": False, "prompts": True}
+        options = {"pack": False, "prompts": True, "max_validation": self.params.max_validation}
+        return select_data_options(self.params, vocab_size) | options
 
     @abstractmethod
     def create_reference(self, ctx: "Context", model: Model) -> Model | None:

@@ -1,0 +1,141 @@
+"""Submission of GRPO jobs: their defaults, the files of their rewards, and the test of these in a dry run."""
+
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from api import client
+from api.finetune.request import FinetuneRequest, build_spec
+from api.finetune_options import name_inputs
+from tests.messages import has_code, pattern
+from tests.tiny_chat_model import write_model
+from tests.unit.api.test_finetune import run_dry, sdk  # noqa: F401 - a fixture
+from workers.recipes.finetune.settings import read_params
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout' argument")]
+GRPO = "base prompts.jsonl --objective grpo"
+REWARDS = """
+import os
+from pathlib import Path
+from helpers.text import read
+
+def correct(completions, answer, **_):
+    Path(os.environ["PIDS"]).write_text(str(os.getpid()))
+    bonus = float((Path(__file__).parent / "data" / "bonus.txt").read_text())
+    return [bonus * (read(each) == wanted) for each, wanted in zip(completions, answer)]
+
+def divides(completions, **_):
+    return [1 / len(read(each)) for each in completions]
+"""
+
+
+def write_files(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MUSTER_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("PIDS", str(tmp_path / "pids"))
+    write_model(tmp_path / "base", max_position_embeddings=2048)
+    prompts = "".join(json.dumps({"question": f"{n}+1?", "answer": str(n + 1)}) + "\n" for n in range(20))
+    helper = "def read(completion): return completion[0]['content']"
+    write_files({"prompts.jsonl": prompts, "broken.py": "def f(:", "code/data/bonus.txt": "2"})
+    write_files({"code/settings.py": REWARDS, "code/helpers/text.py": helper})  # the recipe has a settings.py too
+
+
+def build(**options):
+    return build_spec(FinetuneRequest(model="m", data=["/d.txt"], objective="grpo", reward="exact", **options))
+
+
+@pytest.mark.parametrize(
+    ("options", "batch"),
+    [({}, 32), ({"group_size": 6}, 36), ({"micro_batch_size": 3}, 48), ({"group_size": 6, "ranks": 40}, 42)],
+)
+def test_the_default_batch_has_whole_groups(options, batch):
+    assert build(**options)["global_batch_size"] == batch
+
+
+def test_a_model_is_judged_by_its_reward_and_not_by_its_loss():
+    for options in ({"keep_best": True}, {"early_stopping": 2}):
+        assert build(**options)["keep_best"] == {"metric": "eval_reward", "mode": "max"}
+    assert build(overrides=["keep_best.metric=eval_kl"])["keep_best"] == {"metric": "eval_kl"}
+    assert build(overrides=["on_anomaly=skip"])["anomaly"] == {"loss_factor": 0}
+    assert not build().keys() & {"keep_best", "anomaly"}
+
+
+@pytest.mark.parametrize("weights", [-0.5, [-0.5], "-0.5", ["-0.5"]])
+def test_reward_weights_may_be_numbers(weights):
+    assert read_params(build(reward_weights=weights)["params"]).reward_weights == ("-0.5",)
+
+
+def test_only_the_default_validation_split_is_limited():
+    assert [read_params(build(**each)["params"]).max_validation for each in ({}, {"validation": 0.05})] == [64, None]
+
+
+def test_a_reward_file_brings_the_files_that_it_imports_or_names():
+    source = "import a\nfrom pack import b\nload('cases/', 'words.txt', 'model', '.env', '../prompts.jsonl', '/', '')"
+    needed = {"r.py": source, "a.py": "import r", "pack/__init__.py": "", "pack/b.py": "from . import c"}
+    needed |= dict.fromkeys(("pack/c.py", "cases/x/1.txt", "words.txt"), "")
+    unneeded = dict.fromkeys(("other.py", "pack/d.py", "model/weights", ".env", "cases/.git/HEAD"), "")
+    write_files({f"own/{name}": text for name, text in (needed | unneeded).items()} | {"needs.txt": "sympy"})
+    options = {"reward": ["own/r.py:f,exact", "broken.py:f"], "overrides": ["python=needs.txt"]}
+    paths, names = name_inputs("prompts.jsonl", options)
+    expected = {f"reward-code/{name}" for name in (*needed, "needs.txt")}
+    assert paths.keys() == {"prompts.jsonl", "reward-code-2/broken.py", *expected}
+    assert names["reward"] == ["reward-code/r.py:f", "exact", "reward-code-2/broken.py:f"]
+    assert names["overrides"] == ["python=reward-code/needs.txt"]
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--reward exakt", pattern("reward_unknown")),
+        ("--reward absent.py:f", pattern("reward_file_missing")),
+        ("--reward code/settings.py:corect", "'correct', 'divides'"),
+        ("--reward broken.py:f", pattern("reward_file_invalid")),
+        ("--reward exact --batch-size 12", pattern("rollouts_split_group")),
+        ("--reward exact --max-completion-length 2030", pattern("recipe_says_context", context=2048, longest=23)),
+    ],
+)
+def test_a_mistake_is_refused_before_any_reward_runs(line, message):
+    result = run_dry(f"{GRPO} {line}")
+    assert (result.exit_code, bool(re.search(message, result.output))) == (3, True), result.output
+
+
+def test_a_dry_run_shows_a_prompt_and_each_rewards_result():
+    result = run_dry(f"{GRPO} --reward code/settings.py:correct --reward code/settings.py:divides --epochs 2")
+    assert "masked | user:\\n\nmasked | 0+1?</s>assistant:\\n\n" in result.output
+    assert "correct: 2.0, divides: 1.0 | '1'\n" in result.output
+    assert "correct: 0.0, divides: None | ''\n" in result.output
+    assert (result.exit_code, "ZeroDivisionError" in result.output) == (3, True)
+    assert has_code(result.output, "finetune_steps", steps=10, batch=32)
+    assert not has_code(result.output, "rewards_not_run")
+    assert Path("pids").read_text() != str(os.getpid())
+
+
+def test_a_package_that_only_the_job_has_gives_a_note():
+    write_files({"own.py": "from absent_package import f"})
+    result = run_dry(f"{GRPO} --reward own.py:f")
+    assert (result.exit_code, has_code(result.output, "reward_untested")) == (0, True)
+
+
+def test_the_service_submits_the_rewards_files_and_runs_none(sdk, monkeypatch):  # noqa: F811
+    options = {"objective": "grpo", "reward": "code/settings.py:correct", "max_completion_length": 64}
+    write_files({"needs.txt": "sympy"})
+    monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 0)
+    done = sdk.finetune("base", "prompts.jsonl", **options, overrides=["python=needs.txt"])
+    spec = done["spec"]
+    assert (spec["params"]["data"], spec["shards"], spec["shard_batch"]) == (["prompts.jsonl"], 8, 4)
+    assert has_code("\n".join(done["warnings"]), "reward_files_added", count=3)
+    assert "rewards_not_run" in [note["parts"]["kind"] for note in done["preview"]["notes"]]
+    assert not Path("pids").exists()
+    monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 1 << 20)
+    test = sdk.finetune("base", "prompts.jsonl", **options, dry_run=True)["preview"]["reward_test"]
+    assert [each["rewards"] for each in test["completions"]] == [{"correct": 2}, {"correct": 0}, {"correct": 0}]
