@@ -138,6 +138,7 @@ ERROR_SECTIONS = {
     "pretraining.json": "Pretraining: mixtures, requests and branches",
     "tokens.json": "Token files and tokenization",
     "inference.json": "Text generation",
+    "prompts.json": "Prompts and reward files",
     "rollouts.json": "Rollouts",
     "rewards.json": "Reward functions",
     "storage.json": "Storage, uploaded data and export",
