@@ -582,6 +582,10 @@ class Context:
         self._hooks.notes += teacher.notes
         return teacher
 
+    def _select_decoding(self, head_size: int, scale: float) -> Any:
+        """Return the operators of a rollout on Ascend. See workers/compute/operators/decoding.py."""
+        return self._hooks.select_decoding(head_size, scale)
+
     def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
         """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""
         self._hooks.expert_load.add(layers, tokens)

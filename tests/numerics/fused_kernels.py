@@ -4,7 +4,7 @@ from functools import partial
 
 from tests.cann.traces import record
 from workers.compute.device.transfer import configure_transfer
-from workers.compute.operators import ascend, fused_attention, grouped
+from workers.compute.operators import ascend, decoding, fused_attention, grouped
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.optimizers.adamw_kernels import FUSED_ADAMW
 
@@ -17,6 +17,7 @@ SELECTIONS = {
     **{name: partial(ascend.select_operator, name=name) for name in ascend.OPERATORS},
     "attention": select_attention,
     "masked attention": partial(fused_attention.create_attention, block_size=256, scale=None),
+    "cache_attention": partial(decoding.select_decoding, head_size=16, scale=0.25),
     "cross_entropy": lambda selector: selector.select(ascend.CROSS_ENTROPY),
     "grouped_matmul": lambda selector: selector.select(grouped.GROUPED_MATMUL),
     "adamw": lambda selector: selector.select(FUSED_ADAMW),

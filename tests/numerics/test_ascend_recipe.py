@@ -13,8 +13,10 @@ from tests.cann.kernels.attention_tiling import Problem, tile_forward, tile_grad
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from tests.messages import has_code
+from tests.numerics.device_rollouts import describe_batch, run_doctor_cases, run_rollouts, sample_on_both
 from tests.numerics.finetune import pretraining
 from tests.numerics.finetune.preferences import FOLDER, list_pairs, write_model
+from tests.numerics.finetune.rollouts import FAMILIES
 from tests.numerics.forked import run_module
 from tests.numerics.fused_kernels import SELECTIONS, select_kernel
 from tests.numerics.recipe_micro_batch import (
@@ -46,12 +48,14 @@ ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("
 ALWAYS_RUN += ("masked", "bf16"), ("masked-hybrid", "fp32")
 COMPILED_CASES = ("qwen2",)
 """The CPU compiles these, because MindSpore's compiler can confuse two calls of a cell that have the same shapes."""
+ALL_LINEAR = {"lora": 3, "lora_targets": "all-linear"}
 KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
 FORWARD = "aclnnFlashAttentionVarLenScore"
 GRADIENT = "aclnnFlashAttentionUnpaddingScoreGrad"
 FUSED_KERNELS = {
     "attention": (FORWARD, GRADIENT),
     "masked attention": ("aclnnFlashAttentionScore", "aclnnFlashAttentionScoreGrad"),
+    "cache_attention": ("aclnnFlashAttentionScore",),
     "rms_norm": ("aclnnRmsNorm", "aclnnRmsNormGrad"),
     "rotary": ("aclnnRotaryPositionEmbedding", "aclnnRotaryPositionEmbeddingGrad"),
     "swiglu": ("aclnnSwiGlu", "aclnnSwiGluGrad"),
@@ -261,6 +265,46 @@ def test_the_loss_holds_one_chunk_of_logits_and_transfers_nothing(worker):
     assert trace.kernels["aclnnCrossEntropyLoss"] == 8
     assert peak_bytes < 14 * 128 * vocab_size
     assert (trace.transfers, trace.synchronizations, trace.flops.keys()) == (0, 0, {"bfloat16"})
+
+
+def test_a_rollout_has_few_kernels_waits_once_per_token_and_holds_the_estimated_memory(worker, tmp_path):
+    found = worker.call(run_rollouts, describe_batch(tmp_path, "qwen3", ALL_LINEAR, "bf16"))
+    assert found.numeric_class["cache_attention"] == "fused"
+    assert found.metrics["sampler_mismatch"] < 0.03
+    assert found.layer_launches == [40, 38]
+    # The ids, the mask, the positions and the noise are uploaded. An operator on the host would add transfers.
+    assert (found.token.synchronizations, found.token.transfers) == (1, 5)
+    assert found.training.synchronizations <= 4
+    assert not found.compiled_kernels
+    assert found.estimated_bytes == pytest.approx(found.held_bytes, rel=0.1)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("params", [{}, ALL_LINEAR | {"parts": 2, "temperature": 0.7}], ids=["full", "lora"])
+@pytest.mark.parametrize("model", FAMILIES)
+def test_the_sampler_has_the_log_probabilities_of_training(worker, model, params, tmp_path):
+    found = worker.call(run_rollouts, describe_batch(tmp_path, model, params, "fp32"))
+    assert found.metrics["sampler_mismatch"] < 1e-5
+    assert (found.token.synchronizations, found.compiled_kernels) == (1, set())
+
+
+@pytest.mark.parametrize("rows", [1, 50])
+def test_the_device_samples_the_tokens_of_the_host(worker, rows):
+    found, expected = worker.call(sample_on_both, rows, count=50, size=90)
+    assert len(set(expected[0])) > 5
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def test_the_doctor_finds_a_decoding_kernel_that_is_not_repeatable(worker):
+    worker.node.inject("unrepeatable", kernel="aclnnAddmm")
+    try:
+        passed = worker.call(run_doctor_cases)
+    finally:
+        worker.node.repair()
+    assert [name for name in passed if passed[name]] == [
+        f"decoding {x}" for x in ("attention", "delta rule", "sampler")
+    ]
+    assert passed["decoding matmul"] is False
 
 
 def test_tensor_parallelism_and_recomputation_keep_the_hash(node, describe, tmp_path):

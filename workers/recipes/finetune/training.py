@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
-from .models.decoding import host
+from .models.decoding import ascend, host
 from .models.family import Family
 from .models.flops import count_flops_per_token
 from .models.load_balancing import add_load_balancing
@@ -157,5 +157,8 @@ def create_model(family: Family, root: Scope) -> Model:
 
 def select_decoding(root: Scope) -> tuple[Any, Any]:
     """Return the function that creates the device's forms, and its cache class."""
+    if root.is_ascend:
+        operators = root.ctx._select_decoding(root.config.head_dim, root.config.attention_scale)
+        return ascend.create_forms, partial(ascend.AscendCache, operators)
     require(IS_CPU, "params.objective", root.params.objective, "one without rollouts, which need CPUs or Ascend NPUs")
     return host.create_forms, host.HostCache
