@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
 from benchmarks.report import Report
+from benchmarks.rollouts.emulator import check_emulator
 from benchmarks.rollouts.frequencies import check_frequencies
 from benchmarks.rollouts.gradients import check_gradients
 from benchmarks.rollouts.hashes import check_hashes
@@ -26,6 +27,7 @@ CHECKS: dict[str, Callable[[Report], None]] = {
     "gradients": check_gradients,
     "frequencies": check_frequencies,
     "mismatch": check_mismatch,
+    "emulator": check_emulator,
 }
 COMPARISONS = {"learning": compare_learning, "speed": compare_speed}
 """The sections that take the published model."""

@@ -131,14 +131,15 @@ def compare_hashes(report: Report, name: str, fields: Json, kills: int = KILLS, 
             label: run_undisturbed(fields | {"steps": LAYOUT_STEPS, "layout": layout}, ranks, Path(folder, str(number)))
             for number, (label, (ranks, layout)) in enumerate(layouts.items())
         }
-        _require_one_hash(report, name, f"in {len(layouts)} layouts", found)
+        require_one_hash(report, name, f"in {len(layouts)} layouts", found)
         longer = fields | {"steps": count_steps(kills)}
         found = {"undisturbed": run_undisturbed(longer, 1, Path(folder, "undisturbed"))}
         found["with faults"] = run_disturbed(longer, Path(folder, "faults"), kills, (2, {"stages": 2}))
-        _require_one_hash(report, name, f"with {kills} kills, a rescale and a restart", found)
+        require_one_hash(report, name, f"with {kills} kills, a rescale and a restart", found)
 
 
-def _require_one_hash(report: Report, name: str, condition: str, found: Mapping[str, Hashes]) -> None:
+def require_one_hash(report: Report, name: str, condition: str, found: Mapping[str, Hashes]) -> None:
+    """Add a row for each run, and the goal that all have the same hashes."""
     for label, hashes in found.items():
         report.row(f"{name}, {label}: weights and sampler", f"{hashes.weights[:8]} {hashes.sampler[:8]}", "", "")
     count = len(set(found.values()))
