@@ -297,7 +297,7 @@ def rollout_lines(rollout: Json) -> Iterator[str]:
     yield _quote_text(rollout["prompt"])
     for completion in sorted(rollout["completions"], key=lambda each: -each["advantage"]):
         facts = [f"{format_cell(name)} {format_cell(value)}" for name, value in completion["rewards"].items()]
-        facts += [f"advantage {completion['advantage']:+.3g}"] if facts else []
+        facts += [f"advantage {round(completion['advantage'], 6):+.3g}"] if facts else []
         facts.append(f"tokens {completion['tokens']}{' (truncated)' if completion['is_truncated'] else ''}")
         yield "\n" + "  ".join(facts)
         yield _quote_text(completion["text"])
@@ -469,12 +469,15 @@ def _format_metrics(job: Json, sources: Sequence[Json]) -> list[str]:
         lines.append("  ".join(parts))
     if "reward" in metrics:
         lines.append(_take_rewards(metrics, job["result"] or {}))
-    shown = sorted(metrics, key=lambda name: (name not in STANDARD_METRICS, "/" in name, name))[:MAX_STATUS_METRICS]
+    has_rollouts = {"completion_length", "truncated_fraction"} <= metrics.keys()
+    # With rollouts, nearly every metric has a counterpart for the validation prompts.
+    names = [name for name in metrics if name in STANDARD_METRICS or not (has_rollouts and name.startswith("eval_"))]
+    shown = sorted(names, key=lambda name: (name not in STANDARD_METRICS, "/" in name, name))[:MAX_STATUS_METRICS]
     if shown:
         lines.append("  ".join(f"{name} {format_cell(metrics[name])}" for name in sorted(shown)))
     if len(metrics) > len(shown):
         lines.append(f"and {len(metrics) - len(shown):,} more metrics, which `muster metrics {job['id']}` lists")
-    if {"completion_length", "truncated_fraction"} <= metrics.keys():
+    if has_rollouts:
         lines.append(f"`muster metrics {job['id']} --completions` shows sample completions")
     return lines
 

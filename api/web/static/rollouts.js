@@ -40,7 +40,7 @@ export function orderMetrics(job) {
 function renderCompletion({ text, tokens, is_truncated: isTruncated, rewards, advantage }) {
   const fact = (name, value) => el("span", {}, `${sanitize(name)} `, el("b", {}, formatNumber(value)));
   const facts = Object.entries(rewards).map(([name, value]) => fact(name, value));
-  if (facts.length) facts.push(fact(words.rollouts_advantage, advantage));
+  if (facts.length) facts.push(fact(words.rollouts_advantage, Number(advantage.toFixed(6))));  // without the rounding error of the mean
   return el("li", {},
     el("p", { className: "ownership" }, facts, fact(words.rollouts_tokens, tokens), isTruncated ? el("span", { className: "caution" }, words.answer_truncated) : null),
     el("div", { className: "completion", dir: "auto" }, sanitize(text)));
@@ -51,6 +51,8 @@ function draw({ step, prompt, completions, error, error_parts: parts }) {
   byId("rollouts-latest").hidden = chosenStep === null;
   patch(byId("rollouts-prompt"), [error ? el("span", { className: "caution" }, translateMessage(error, parts)) : sanitize(prompt)]);
   patch(byId("rollouts"), completions.sort((one, other) => other.advantage - one.advantage).map(renderCompletion));
+  patch(byId("rollouts-how"), [error ? null : fill(words.rollouts_how, { count: completions.length })]);
+  if (byId("sampled").hidden) byId("charts").append(byId("sampled"));  // job.css places it after the first two
   byId("sampled").hidden = false;
 }
 

@@ -112,10 +112,13 @@ def test_the_reward_takes_the_place_of_the_loss(bench, client):
     job = submit(bench)
     store_steps(bench, job, [1])
     result = {"weights_sha256": "ab", "evaluation": {"eval_reward": 0.75}}
-    end(bench, job, "SUCCEEDED", step=1, metrics=METRICS | {"eval_reward": 0.5}, result=result)
+    end(bench, job, "SUCCEEDED", step=1, metrics=METRICS | {"eval_reward": 0.5, "eval_entropy": 1.0}, result=result)
     assert progress_items(client.job(job))[-3:] == ["reward 0.25", "eval_reward 0.5", "completion_length 9.5"]
     status = run("status", job).stdout.splitlines()
-    assert "--completions" in status[status.index("reward 0.25  eval_reward 0.75") + 2]
+    others, omitted, hint = status[status.index("reward 0.25  eval_reward 0.75") + 1 :][:3]
+    assert others == "completion_length 9.5  entropy 2  loss 0  truncated_fraction 0.5"
+    assert omitted.startswith("and 1 more")
+    assert "--completions" in hint
     assert run("metrics", job).stdout.splitlines()[1].split()[0] == "reward"
     assert list_jobs()[0] == ["reward", "age"]
     end(bench, submit(bench), step=1, metrics={"loss": 2.5})
