@@ -9,14 +9,11 @@ from workers.compute.internals.matmul_kernel import (
     MIN_UPCAST_WIDTH,
     Problem,
     can_multiply,
-    find_upcasting_primitive,
+    find_half_primitive,
     get_primitive,
 )
 from workers.numerics.state import Array
 from workers.numerics.upcasting import upcast
-
-MAX_OUTPUTS = 4096
-"""An output head is multiplied in parts, which bounds the time to verify a kernel and the memory of an upcast."""
 
 
 def read_weight(weight: Tensor) -> Array:
@@ -34,13 +31,11 @@ def is_upcast_for_rollouts(weight: Tensor) -> bool:
 
 
 def multiply(x: Array, weight: Array) -> Array:
-    """Return x Wᵀ. The result does not depend on the type in which the weight is stored."""
+    """Return x Wᵀ."""
     if not can_multiply():  # for few rows, OpenBLAS is faster with the weight as its left operand
         return np.ascontiguousarray((weight @ x.T).T)
-    if len(weight) > 2 * MAX_OUTPUTS:
-        return np.hstack([multiply(x, weight[at : at + MAX_OUTPUTS]) for at in range(0, len(weight), MAX_OUTPUTS)])
     problem = Problem(x.shape, weight.shape, False, True)
-    primitive = get_primitive(problem) if weight.dtype == np.float32 else find_upcasting_primitive(problem)
+    primitive = get_primitive(problem) if weight.dtype == np.float32 else find_half_primitive(problem)
     if primitive is None:
         return multiply(x, upcast(weight, "bfloat16"))
     product = np.empty(problem.result, np.float32)
@@ -50,4 +45,4 @@ def multiply(x: Array, weight: Array) -> Array:
 
 def _reads_bfloat16() -> bool:
     shape = MIN_UPCAST_WIDTH, MIN_UPCAST_WIDTH
-    return can_multiply() and find_upcasting_primitive(Problem(shape, shape, False, True)) is not None
+    return can_multiply() and find_half_primitive(Problem(shape, shape, False, True)) is not None

@@ -145,12 +145,18 @@ def find_upcasting_primitive(problem: Problem) -> Primitive | None:
     """
     if min(problem.right) < MIN_UPCAST_WIDTH or problem.result[0] > MAX_UPCAST_ROWS:
         return None
+    primitive = find_half_primitive(problem)
+    return primitive if primitive and all(_compare_with_float32(primitive, problem)) else None
+
+
+@lru_cache(MAX_PRIMITIVES)
+def find_half_primitive(problem: Problem) -> Primitive | None:
+    """Return a vectorized primitive that reads a bfloat16 right operand. It adds in float32, in an order of its own."""
     try:
         primitive = Primitive(problem, BFLOAT16)
     except NotImplementedError:
         return None
-    is_vectorized = primitive.read_implementation().startswith(b"brg")
-    return primitive if is_vectorized and all(_compare_with_float32(primitive, problem)) else None
+    return primitive if primitive.read_implementation().startswith(b"brg") else None
 
 
 def _compare_with_float32(primitive: Primitive, problem: Problem) -> Iterator[bool]:
