@@ -204,6 +204,12 @@ def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, m
     pretraining = find_exemption(msgspec.structs.replace(work, params={"objective": "pretrain"}))
     assert ("conformance_verified_pretraining" in kinds_in(pretraining.reason)) == (folder.name == "finetune")
     assert find_exemption(msgspec.structs.replace(work, conformance="on")) is None
+    if folder.name == "finetune":
+        rewarded = shutil.copytree(code, tmp_path / "rewarded")
+        shutil.copytree(NOISY, rewarded / "reward-code")
+        params = {"model": "m", "data": "d", "objective": "grpo", "reward": "exact,reward-code/program.py:f"}
+        grpo = find_exemption(msgspec.structs.replace(work, code=str(rewarded), params=params))
+        assert "conformance_verified_rollouts" in kinds_in(grpo.reason)
     with monkeypatch.context() as on_accelerator:
         on_accelerator.setattr(type(work), "device", "npu")
         assert find_exemption(work) is None

@@ -16,7 +16,7 @@ from workers.conformance.block_calls import CallRecorder
 from workers.conformance.budget import CheckScope
 from workers.conformance.costs import plan_scope
 from workers.conformance.recorder import STEPS, PassRecorder, ProgramInventory, Recorder
-from workers.conformance.recordings import BlockSelection, RankRecording, StepRecord, digest_samples
+from workers.conformance.recordings import BlockSelection, RankRecording, StepRecord
 
 
 def create_block_recorder(engine: Step, inventory: ProgramInventory, spare_bytes: int) -> Recorder:
@@ -65,7 +65,7 @@ class BlockRecorder(Recorder):
         if elements > self._sample_elements and self.model.mesh.weight_rank == 0:
             self._sample_elements = elements
             self._observers = {number: PassRecorder(number, self._generators, has_outputs=False)}
-            self._observers[number].record.samples = digest_samples(batch.arrays)
+            self._record_samples(self._observers[number].record, batch.arrays)
             self._calls = CallRecorder([item.block for item in self._scope.blocks], self._find_index)
         if self._calls is None or number not in self._observers:
             return self._executor.forward(batch, run, received)

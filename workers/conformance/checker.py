@@ -27,7 +27,9 @@ from workers.conformance.process import DATA_DIFFERENCES, check_recording, measu
 from workers.conformance.recorder import ProgramInventory, Recorder
 from workers.conformance.recordings import name_layout, skip
 from workers.data.digests import code_digest
+from workers.numerics.records import StepRecords
 from workers.recipes import finetune
+from workers.recipes.finetune.settings import ON_POLICY, read_params, split_reward
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 VERIFIED = (finetune.FOLDER, EXAMPLES / "bert", EXAMPLES / "resnet")
@@ -106,6 +108,11 @@ class Checker:
             return
         with self._recorder.recording(index):
             yield
+
+    def note_records(self, index: int, records: StepRecords) -> None:
+        """See Recorder.note_records."""
+        if self._recorder is not None:
+            self._recorder.note_records(index, records)
 
     def publish(self) -> None:
         """End the recording, and store the steps that it has."""
@@ -216,14 +223,24 @@ def find_exemption(work: Work) -> Verdict | None:
         return skip("", Reason.of("conformance_node_off", variable=CONFORMANCE_VARIABLE))
     is_tested_setting = work.entry == "program:build" and not work.python and work.device == "cpu"
     if work.conformance == "auto" and is_tested_setting:
-        own = code_digest(Path(work.code), "*.py")
+        own = code_digest(Path(work.code), "*.py", _list_reward_code(work))
         for folder in VERIFIED:
             if own == code_digest(folder, "*.py"):
                 return skip("", _explain_verified(folder, work))
     return None
 
 
+def _list_reward_code(work: Work) -> list[str]:
+    """Return the top-level files and folders that hold the recipe's reward functions. No rank imports them."""
+    try:
+        return [split_reward(each)[0].partition("/")[0] for each in read_params(work.params).reward]
+    except ValueError:  # the params of another program
+        return []
+
+
 def _explain_verified(folder: Path, work: Work) -> Reason:
+    if folder == finetune.FOLDER and work.params.get("objective") in ON_POLICY:
+        return Reason.of("conformance_verified_rollouts")
     if folder == finetune.FOLDER and work.params.get("objective") == "pretrain":
         return Reason.of("conformance_verified_pretraining")
     return Reason.of("conformance_verified", example=folder.name)
@@ -237,6 +254,8 @@ def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
         remedy = Reason.of("conformance_remedy_data")
     elif "conformance_update" in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_update")
+    elif "conformance_sampler" in kinds_in(verdict.reason):
+        remedy = Reason.of("conformance_remedy_sampler")
     elif "conformance_in_block" in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_block")
     elif verdict.layout != name_layout(Layout()):

@@ -48,7 +48,7 @@ from workers.conformance.recordings import (
     WeightsFile,
     sketch,
 )
-from workers.conformance.samples import select_evaluation_batches
+from workers.conformance.samples import pack_column, select_evaluation_batches
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics
 from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.state import Array
@@ -138,6 +138,7 @@ class Recorder(ExecutorWrapper):
         self._observers: dict[int, PassRecorder] = {}
         self._skip_reason: Reason | None = None
         self._evaluation: EvaluationRecord | None = None
+        self._sampler_mismatches: dict[int, float | None] = {}
         self._is_full = False
         self._copied_bytes = 0
         self.file = WeightsFile()
@@ -149,7 +150,9 @@ class Recorder(ExecutorWrapper):
         """Whether no further step needs to be recorded."""
         if self._skip_reason is not None:
             return True
-        return self._has_all_steps() and self._updates.is_complete
+        # Only a step after an update can show that the sampler has stale weights.
+        awaits_sampler = self._engine.rollouts is not None and len(self._sampler_mismatches) < UPDATES
+        return self._has_all_steps() and self._updates.is_complete and not awaits_sampler
 
     @property
     def needs_all_gradients(self) -> bool:
@@ -172,7 +175,13 @@ class Recorder(ExecutorWrapper):
             self._evaluation,
             reads_weight=_read_loss_form(self.model, is_training=True),
             dropouts=sorted(self._inventory.dropouts.values()),
+            sampler_mismatches=self._sampler_mismatches,
         )
+
+    def note_records(self, index: int, records: StepRecords) -> None:
+        """Take the records of all ranks' micro-batches in the step with this index."""
+        if self._engine.rollouts is not None:
+            self._sampler_mismatches[index] = records.average_metrics().get(recordings.SAMPLER_MISMATCH)
 
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
@@ -196,7 +205,7 @@ class Recorder(ExecutorWrapper):
             return self._executor.forward(batch, run, received)
         observer = self._observers.setdefault(number, PassRecorder(number, self._generators))
         if batch.arrays:
-            observer.record.samples = recordings.digest_samples(batch.arrays)
+            self._record_samples(observer.record, batch.arrays)
         boundary = self._executor.forward(self._observe(batch, observer), run, received)
         observer.close()
         return boundary
@@ -214,6 +223,11 @@ class Recorder(ExecutorWrapper):
         if self.model.mesh.virtual_stages[run] == self.model.mesh.stage_count - 1:
             observer.record.loss = result.loss, result.weight
         return result
+
+    def _record_samples(self, record: Pass, arrays: Sequence[Array]) -> None:
+        record.samples = recordings.digest_samples(arrays)
+        if self._engine.rollouts is not None:  # the survey cannot read them again
+            record.columns = [*map(pack_column, arrays)]
 
     def _has_all_steps(self) -> bool:
         return self._is_full

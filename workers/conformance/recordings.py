@@ -18,6 +18,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import conformance_folder
 from workers.common.wire.protocol import Layout, Work
 from workers.common.wire.reports import Verdict
+from workers.conformance.samples import Column
 from workers.numerics.state import Array
 
 SKETCH_SIZE = 251
@@ -26,6 +27,8 @@ DIGEST_ELEMENTS = 256
 SHARED_GENERATORS = -3, -2, -1
 DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS
 """The ids of the generators behind functions such as `ops.dropout`. That of an `nn.Dropout` is its index."""
+SAMPLER_MISMATCH = "sampler_mismatch"
+"""The metric that a loss with rollouts reports: the mean absolute error of the sampler's log-probabilities."""
 
 
 class Unchecked(Exception):
@@ -204,6 +207,8 @@ class Pass(msgspec.Struct):
     block_gradients: list[BlockGradient] = []
     start: int = 0
     """The position of the blocks' arrays in the rank's weights file."""
+    columns: list[Column] = []
+    """The sample columns, if the job has generated them."""
 
 
 class StepRecord(msgspec.Struct, frozen=True):
@@ -269,6 +274,8 @@ class RankRecording(msgspec.Struct, frozen=True):
     """If the loss returns a pair of scalars, whether the job reads it as (sum, weight)."""
     dropouts: list[int] = []
     """The indices of the dropout layers. They are others on the CPU if the program has cells for each device."""
+    sampler_mismatches: dict[int, float | None] = {}
+    """With rollouts, the job's own SAMPLER_MISMATCH by step. None if all completions were masked."""
 
 
 class ReferenceRequest(msgspec.Struct, frozen=True):

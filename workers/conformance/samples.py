@@ -62,6 +62,8 @@ class DataSurvey(msgspec.Struct, frozen=True):
     evaluation: Epochs | None = None
     evaluation_batches: dict[int, FedBatch] = {}
     """By number. One that the job omits has no columns."""
+    has_rollouts: bool = False
+    """Whether the recorded micro-batches are the ranks' own completions, for which the dataset has placeholders."""
 
 
 def pack_column(value: Any) -> Column:

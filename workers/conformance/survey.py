@@ -1,6 +1,7 @@
 """The job's side of the comparison of data: reads samples with the job's own data loader, in a process of its own.
 
 The ranks store only digests of their micro-batches. These show that the survey reads what the ranks trained on.
+Generated samples are the exception: the ranks store their columns.
 """
 
 import time
@@ -109,16 +110,18 @@ def take_survey(request: ReferenceRequest, parts: Sequence[RankRecording]) -> Da
     sampling = create_sampling(work, program, feed)
     reader = RowReader(program.dataset, program, work.seed, is_indexed=not is_pipeline(built.dataset))
     batches = {}
+    passes = ((record.step, item) for part in parts for record in part.steps for item in record.passes)
+    generated = {(step, item.micro_batch): unpack_columns(item.columns) for step, item in passes if item.columns}
     for (step, number), digests in _list_recorded_batches(parts).items():
         ids = sampling.ids(step, number)
         epoch = sampling.epoch_of(step)
-        arrays = feed.fetch(ids, epoch).arrays
+        arrays = generated.get((step, number)) or feed.fetch(ids, epoch).arrays
         _require_digests(arrays, digests)
         batches[step, number] = reader.describe(ids, epoch, arrays)
     first_step = min((record.step for part in parts for record in part.steps), default=0)
     begins = {0, max(0, sampling.samples_before(first_step) - WINDOW_SAMPLES // 2)}  # a branch begins with a phase
     epochs = reader.read_epochs((_list_micro_batches(sampling, epoch) for epoch in range(MAX_EPOCHS)), begins)
-    survey = DataSurvey(sampling.steps_total(*work.duration), batches, epochs)
+    survey = DataSurvey(sampling.steps_total(*work.duration), batches, epochs, has_rollouts=bool(generated))
     if built.evaluate is None or program.evaluate is None:
         return survey
     reader = RowReader(program.evaluate.dataset, program, 0, is_indexed=not is_pipeline(built.evaluate.dataset))

@@ -1,7 +1,7 @@
 """Content digests used to verify that all ranks have the same dataset and code. Does not require MindSpore."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -99,11 +99,11 @@ def _fold(total: "hashlib._Hash", value: Any) -> None:
                 total.update(np.ascontiguousarray(array).tobytes())
 
 
-def code_digest(code: Path, pattern: str = "*") -> str:
-    """Return a digest over the names and bytes of the code folder's files, without compiled ones."""
+def code_digest(code: Path, pattern: str = "*", omitted: Collection[str] = ()) -> str:
+    """Return a digest of the code folder's file names and bytes, without compiled files and the top-level `omitted`."""
     total = hashlib.sha256()
     for path in sorted(code.rglob(pattern)):
-        if path.is_file() and "__pycache__" not in path.parts:
+        if path.is_file() and "__pycache__" not in path.parts and path.relative_to(code).parts[0] not in omitted:
             total.update(path.relative_to(code).as_posix().encode() + b"\0")
             with path.open("rb") as file:
                 hashlib.file_digest(file, lambda: total)

@@ -68,6 +68,10 @@ class ConformanceRecorder(Hook):
         """See Hook.observe_passes."""
         return self._rank_state.conformance.recording(self._rank_state.state.step)
 
+    def after_reduce(self, step: ReducedStep) -> None:
+        """See Hook.after_reduce."""
+        self._rank_state.conformance.note_records(self._rank_state.state.step, step.records)
+
 
 class IdleExpertWarner(Hook):
     """Warns of experts that stay idle. Each rank that computes the loss judges its own micro-batches."""

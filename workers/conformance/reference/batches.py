@@ -167,6 +167,16 @@ def compare_batch(source: ProgramData, job: FedBatch, plain: PlainBatch) -> Reas
     return None
 
 
+def compare_prompts(source: ProgramData, job: FedBatch) -> Reason | None:
+    """Return a difference unless the ids of each generated sample, in the first column, begin with its prompt."""
+    rollouts = source.dataset
+    for index, ids in zip(job.ids, unpack_columns(job.columns)[0], strict=True):
+        prompt = rollouts.text.train[index // rollouts.group_size].ids
+        if not np.array_equal(ids[: len(prompt)], prompt):
+            return Reason.of("conformance_batch", dataset=source.name, column=1, sample=index, epoch=job.epoch + 1)
+    return None
+
+
 def _mixes_samples(collate: Collate, items: Sequence[Any]) -> bool:
     """Return whether `collate` is random only in how it mixes samples, as mixup is. An evaluation must not mix."""
     if len({tuple(map(np.shape, list_values(item))) for item in items}) > 1:

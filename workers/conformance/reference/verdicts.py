@@ -19,7 +19,7 @@ from workers.conformance.recordings import (
     read_recording,
     skip,
 )
-from workers.conformance.reference.batches import Names, ProgramData, compare_batch
+from workers.conformance.reference.batches import Names, ProgramData, compare_batch, compare_prompts
 from workers.conformance.reference.blocks import BlockComparison
 from workers.conformance.reference.building import build_program
 from workers.conformance.reference.comparison import PassComparison, find_missing_parameter
@@ -28,6 +28,7 @@ from workers.conformance.reference.evaluation import EvaluationComparison
 from workers.conformance.reference.findings import Finding
 from workers.conformance.reference.network import PlainNetwork
 from workers.conformance.reference.passes import JobPass, ReferenceRunner, join_passes
+from workers.conformance.reference.sampler import SamplerComparison
 from workers.conformance.reference.updates import UpdateComparison
 from workers.conformance.samples import DataSurvey, FedBatch
 
@@ -61,8 +62,8 @@ class Check:
         self._storage = open_job_storage(request.work.storage)
         self._parts: Sequence[RankRecording] = read_recording(self._storage, request.recording)
         self._passes = list(join_passes(self._parts))
-        self._program, hooks = build_program(request)
-        hooks.steps = survey.steps
+        self._program, self._hooks = build_program(request)
+        self._hooks.steps = survey.steps
         self._sources = [ProgramData(self._program, request.work.seed, is_training=True)]
         if self._program.evaluate is not None:
             self._sources.append(ProgramData(self._program, request.work.seed, is_training=False))
@@ -89,7 +90,8 @@ class Check:
         for source, batches in zip(self._sources, all_batches, strict=False):
             for job in (item for item in batches.values() if item.ids):
                 plain = source.read(job)
-                if difference := compare_batch(source, job, plain):
+                is_generated = self._survey.has_rollouts
+                if difference := compare_prompts(source, job) if is_generated else compare_batch(source, job, plain):
                     return difference
             self._names.append(plain.names)
         return self._find_omitted_samples()
@@ -156,6 +158,10 @@ class Check:
         parts: list[Part] = []
         runner = self._runner
         if runner is not None:
+            if self._survey.has_rollouts:
+                sampler = SamplerComparison(runner, self._hooks, self._request)
+                compare = partial(sampler.compare, self._passes, self._parts[0])
+                parts.append((Reason.of("conformance_part_sampler"), compare))
             if self._program.evaluate is not None:
                 parts.append((Reason.of("conformance_part_evaluation"), partial(self._compare_evaluation, runner)))
             parts.append((Reason.of("conformance_part_update"), partial(self._compare_updates, runner)))
