@@ -106,7 +106,7 @@ class RolloutRunner:
             self._engine.end_exchanges()
         return decoded
 
-    def sum_losses(self, decoded: Mapping[int, DecodedBatch | None]) -> list[tuple[float, ...]]:
+    def sum_losses(self, decoded: Mapping[int, DecodedBatch | None]) -> list[list[float]]:
         """Return the loss's sum and weight for each micro-batch of this rank's batches, if it has the last stage."""
         engine = self._engine
         size = engine.sampling.shard_batch
@@ -123,7 +123,7 @@ class RolloutRunner:
                 engine.serve_evaluation()
         engine.end_exchanges()
         engine.drop_metrics()
-        return [each for each in sums if each is not None]
+        return [[*each] for each in sums if each is not None]
 
     def _decode_batch(self, runner: PolicyRunner, prompts: Round, number: int) -> DecodedBatch:
         rollouts = self._rollouts

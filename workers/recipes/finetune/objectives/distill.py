@@ -36,7 +36,7 @@ class Distillation(OnPolicy):
 
 def count_rows(model: Model) -> int:
     """Return the size of a model's vocabulary with its padding."""
-    return sum(part.shape[0] for part in model.head)
+    return int(sum(part.shape[0] for part in model.head))
 
 
 OBJECTIVE = Distillation
