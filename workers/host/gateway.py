@@ -30,6 +30,7 @@ from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import folder, retired_key
 from workers.common.storage.lineage import key as entry_key
 from workers.common.storage.replays import report_key
+from workers.common.storage.rollouts import rewards_folder
 from workers.common.storage.schemas import check_object
 from workers.common.storage.uploads import data_key
 from workers.common.wire.protocol import Work
@@ -55,7 +56,8 @@ def is_allowed(work: Work, method: str, key: str) -> bool:
         return method in READS
     if work.replay_of and key == report_key(work.replay_of, work.job):
         return method in ("read", "replace")
-    if work.replay_of and key.startswith(f"{fingerprints_folder(work.replay_of)}/"):
+    recorded = (f"{locate(work.replay_of)}/" for locate in (fingerprints_folder, rewards_folder) if work.replay_of)
+    if key.startswith(tuple(recorded)):
         return method in ("read", "list") and bool(NAME.fullmatch(key))
     name = key.removeprefix(f"{folder(work.job)}/")
     is_in_job_folder = name != key

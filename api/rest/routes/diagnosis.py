@@ -34,6 +34,7 @@ from workers.common.storage.deferred import copy_files
 from workers.common.storage.fingerprints import list_detail_keys, load_details
 from workers.common.storage.lineage import abandon
 from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
+from workers.common.storage.rollouts import list_reward_keys
 from workers.common.storage.uploads import data_key
 
 router = APIRouter()
@@ -133,7 +134,8 @@ def replay_inputs(job: str, step: Annotated[int, Query(ge=1, lt=MAX_NUMBER)], ba
     spec = source.job.spec
     files = replays.list_files(back, source, segment, "local")
     files |= {key: key for key in (bundle.key(spec.bundle), *map(data_key, spec.data.values()))}
-    files |= {key: key for key in list_detail_keys(back.storage, job, segment.start + 1, segment.step)}
+    for list_keys in (list_detail_keys, list_reward_keys):
+        files |= {key: key for key in list_keys(back.storage, job, segment.start + 1, segment.step)}
     files["spec.json"] = json.dumps(replays.build_spec(source, segment, Layout())).encode()
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))

@@ -21,6 +21,7 @@ from tests.unit.api.ended_jobs import end
 from workers.common.errors import StorageError
 from workers.common.storage.fingerprints import fingerprints_folder, load_details
 from workers.common.storage.replays import read_request, request_key
+from workers.common.storage.rollouts import locate_rewards
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests
 from workers.common.wire.reports import Record
 
@@ -133,6 +134,10 @@ def test_a_replay_gets_the_digests_and_finds_the_details(tmp_path, database):
         texts = read_request(bench.storage, replay).fingerprints
         assert [step for step, text in texts.items() if Fingerprint.from_text(text).has_details] == [*range(256, 291)]
         assert load_details(bench.storage, job, texts) == {step: create_fingerprint(step) for step in range(1, 291)}
+        rewards = [locate_rewards(job, step, "train") for step in (0, 1, 290, 291)]
+        for key in rewards:
+            bench.storage.put(key, b"{}")
         archive = zipfile.ZipFile(io.BytesIO(bench.user.get(f"/v1/jobs/{job}/replay/inputs?step=290").content))
         assert set(bench.storage.list(fingerprints_folder(job))) <= set(archive.namelist())
+        assert [key for key in rewards if key in archive.namelist()] == rewards[1:3]
         assert archive.read(request_key("local")) == bench.storage.read(request_key(replay))

@@ -41,9 +41,20 @@ class ShownGroup(msgspec.Struct, frozen=True):
     completions: list[ShownCompletion]
 
 
+def rewards_folder(job: str) -> str:
+    """Return the prefix of a job's rewards."""
+    return f"{folder(job)}/rewards"
+
+
 def locate_rewards(job: str, step: int, name: str) -> str:
     """Return the key of a `RewardRecord`. `name` identifies the batch and its tokens."""
-    return f"{folder(job)}/rewards/{step:016d}/{name}.json"
+    return f"{rewards_folder(job)}/{step:016d}/{name}.json"
+
+
+def list_reward_keys(storage: Storage, job: str, first: int, last: int) -> list[str]:
+    """Return the keys of the rewards of these steps."""
+    begin, end = (f"{rewards_folder(job)}/{step:016d}" for step in (first, last + 1))
+    return [key for key in storage.list(rewards_folder(job)) if begin <= key < end]
 
 
 def read_rewards(storage: Storage, key: str) -> Scores | None:
@@ -61,7 +72,7 @@ def put_rewards(storage: Storage, key: str, record: RewardRecord) -> Scores:
 
 def locate_signal(job: str) -> str:
     """Return the key of an empty object that exists once a step has had an advantage other than zero."""
-    return f"{folder(job)}/rewards/signal"
+    return f"{rewards_folder(job)}/signal"
 
 
 def put_shown_group(storage: Storage, job: str, group: ShownGroup) -> None:
