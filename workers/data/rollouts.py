@@ -80,6 +80,10 @@ class Rollouts:
     def __len__(self) -> int:
         return len(self.text.train) * self.group_size
 
+    def locate_sample(self, sample: int) -> list[Reason]:
+        """Return the file and line of a completion's prompt."""
+        return list(self.text.locate_prompt(sample // self.group_size))
+
     def __getitem__(self, index: int) -> tuple[Array, ...]:
         prompt = self.text.train[index // self.group_size].ids
         tokens = np.resize(prompt, self.text.counts.length + self.max_tokens - len(prompt))

@@ -19,7 +19,8 @@ class AnomalyGuard(Hook):
     def before_step(self) -> None:
         """Recompute a control batch if one is due. All members then have its loss before any can apply the step."""
         step_monitor = self._rank_state.step_monitor
-        step = step_monitor.plan_control(self._rank_state.state.step + 1)
+        has_earlier_batches = self._rank_state.rollouts is None
+        step = step_monitor.plan_control(self._rank_state.state.step + 1) if has_earlier_batches else None
         step_monitor.control_loss = None if step is None else measure_control(self._generation, step - 1)
 
     def after_reduce(self, step: ReducedStep) -> None:

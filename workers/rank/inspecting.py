@@ -156,7 +156,8 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     worst = max(measurements, key=score)
     feed = engine.feed
     ids = engine.sampling.ids(generation.rank_state.state.step, worst.micro_batch).tolist()
-    ids = _bisect(generation, feed, ids, worst, score)
+    if engine.rollouts is None:  # otherwise the feed has only placeholders, and a micro-batch has few prompts
+        ids = _bisect(generation, feed, ids, worst, score)
     if len(ids) > 1 and score(worst) == math.inf:  # under a loss scale, a repeated clean sample may overflow too
         ids = _select_non_finite(generation, ids)
     if len(ids) == 1 and (documents := unpack_sample(feed.dataset, ids[0])) is not None:

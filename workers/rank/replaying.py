@@ -5,6 +5,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TypeVar
 
 import xxhash
@@ -230,7 +231,7 @@ class Replayer(Trainer):
         suspect = measurements[self._suspect]
         if score_gradient(suspect) < math.inf:
             return NOTHING
-        batch = self._load_suspect()
+        batch = self._fetch_suspect()  # completions, for which it has placeholders, are always finite
         if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
             return Reason.of("replay_input", shard=suspect.micro_batch, column=columns[0])
         block = None if suspect.non_finite is None else suspect.non_finite[1]
@@ -247,6 +248,14 @@ class Replayer(Trainer):
         return Reason.of("replay_backward", shard=suspect.micro_batch, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
+        """Return the suspect micro-batch with its completions, if any. Only for a replay on one rank."""
+        batch = self._fetch_suspect()
+        if (rollouts := self.rank_state.engine.rollouts) is None:
+            return batch
+        index = self.rank_state.state.step
+        return replace(batch, arrays=rollouts.load(index, (self._suspect, self._suspect + 1))(index, self._suspect))
+
+    def _fetch_suspect(self) -> MicroBatch:
         engine = self.rank_state.engine
         index = self.rank_state.state.step
         fed = engine.feed.fetch(engine.sampling.ids(index, self._suspect), engine.sampling.epoch_of(index))

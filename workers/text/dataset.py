@@ -3,7 +3,7 @@
 import hashlib
 import math
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from itertools import groupby
@@ -148,6 +148,8 @@ class PromptData:
     skipped: Mapping[str, list[int]]
     folder: Path | None
     """The tokenizer's."""
+    locate_prompt: Callable[[int], list[Reason]]
+    """Returns the file and line of a training prompt."""
     is_corrected: bool = False
     is_corrected_since_0_4: bool = False
 
@@ -331,7 +333,7 @@ def _open_dataset(
     summary = _read_summary(tokens)
     is_packed, length = _choose_packing(summary, options)
     kind = PairSamples if options.pairs else Samples
-    sources = map_array(tokens / "locations", "<i8").reshape(-1, 3), [*summary.files]
+    sources = _open_locations(tokens), [*summary.files]
     train, validation = (
         kind(documents, RaggedArray(index / name, np.int64), length, *sources) for name in ("train", "validation")
     )
@@ -359,6 +361,10 @@ def _open_dataset(
     )
 
 
+def _open_locations(tokens: Path) -> Array:
+    return map_array(tokens / "locations", "<i8").reshape(-1, 3)
+
+
 def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> PromptData:
     summary = _read_summary(tokens)
     train, validation = (
@@ -374,6 +380,8 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
     if summary.is_template_replaced:
         notes.append(Reason.of("text_template_replaced"))
     stops = {*summary.stop_tokens.values(), *(read_eos_ids(tokenizer) if tokenizer else ())}
+    sources = _open_locations(tokens), [*summary.files]
+    located = Samples(_open_documents(tokens), RaggedArray(index / "train", np.int64), summary.longest, *sources)
     return PromptData(
         train=train,
         validation=validation or None,
@@ -384,6 +392,7 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
         notes=tuple(notes),
         skipped=summary.skipped.numbers,
         folder=tokenizer,
+        locate_prompt=located.locate_sample,
     )
 
 

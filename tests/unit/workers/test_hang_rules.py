@@ -156,6 +156,16 @@ def test_a_device_wait_keeps_the_timeout_of_a_compilation(page, watch):
         assert watch(1) == ("idle", "compile")
 
 
+@pytest.mark.parametrize(("step_seconds", "limit"), [(0, 120), (USUAL, 10)])
+def test_a_long_rollout_is_no_hang_but_a_stalled_token_is(page, watch, step_seconds, limit):
+    page.enter(Activity.IDLE, 7)
+    with page.within(Activity.ROLLOUT):
+        for _ in range(4000 // limit):  # longer than any activity's timeout
+            page.advance()  # a token, or a poll while a reward function runs
+            assert watch(limit, step_seconds) is None
+        assert watch(1, step_seconds) == ("idle", "compute")
+
+
 def test_each_pass_restarts_the_early_timeout(page, watch):
     for _ in range(2):
         page.enter(Activity.COMPUTE, 7)
