@@ -40,6 +40,7 @@ from workers.compute.device.statistics import digest_values
 from workers.compute.optimizers.averaging import update_averages
 from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
+from workers.conformance.process import create_cpu_environment
 from workers.data.mixture import Mixture
 from workers.data.rollouts import Rollouts
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
@@ -90,7 +91,9 @@ class RankState:
         phase_starts = (
             [begin // dataset.batch for begin in dataset.blend.phases] if isinstance(dataset, Mixture) else [0]
         )
-        self.step_monitor = StepMonitor(work.anomaly, job_steps, sampling.samples_before(1), phase_starts)
+        # The loss on a model's own completions has no level from which it could spike.
+        anomaly = work.anomaly if self.rollouts is None else msgspec.structs.replace(work.anomaly, loss_factor=0)
+        self.step_monitor = StepMonitor(anomaly, job_steps, sampling.samples_before(1), phase_starts)
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class = prepared.numeric_class
         self.checkpointing.origins = prepared.origins
@@ -137,6 +140,8 @@ class RankState:
         notes += tuple(describe_decay_change(loaded.head, self._find_latest_decay()))
         if self.replay is None:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
+            if self.rollouts is not None and self.work.anomaly.action != "fail":
+                notes += (Reason.of("rollouts_no_loss_spikes"),)
             notes += tuple(check_remaining_schedule(self._describe_schedule(), self.state, loaded.head))
         self.holds_state = True
         report = self.channel.report
@@ -238,7 +243,10 @@ class RankState:
     def rewards(self) -> RewardProcess:
         """The child process that runs the reward functions. It starts with its first request."""
         assert self.rollouts is not None
-        return RewardProcess(self.rollouts.rewards, self.rollouts.reward_timeout, self.work.seed)
+        sources = self.rollouts.rewards
+        timeout = self.rollouts.reward_timeout
+        has_secrets = bool(self.work.secrets)
+        return RewardProcess(sources, timeout, self.work.seed, create_cpu_environment(), has_secrets=has_secrets)
 
     @property
     def has_storage_error(self) -> bool:

@@ -5,6 +5,7 @@ whenever it is computed again with the same tokens, whatever the reward function
 """
 
 import math
+import time
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
@@ -14,6 +15,7 @@ import xxhash
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.common.rewards import RewardRequest, Scores
 from workers.common.storage import rollouts as stored
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
@@ -21,20 +23,25 @@ from workers.data.rollouts import DISTILLATION_METRICS, SAMPLER_METRICS, Complet
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import split_evenly
 from workers.numerics.state import Array
+from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook
 from workers.rollouts.decoding import Assessment, DecodedBatch, Round, select_prompts
-from workers.rollouts.rewards.process import RewardRequest
+from workers.rollouts.rewards.process import find_broken_functions
 
 MAX_FLAT_STEPS = 10
 """A job fails at this step, or at its last, if no advantage so far was other than zero."""
+MAX_FAILED_STEPS = 5
+"""A job saves its state and fails once a function has failed, and given no reward, in this many steps in a row."""
+LOGGED_PREFIX = "logged/"
+"""Keeps the names that reward functions pass to `log_metric` apart from all other metrics."""
 
 
 class BatchSummary(msgspec.Struct, frozen=True, array_like=True):
     """What all ranks learn of a rollout batch."""
 
     number: int
-    scores: stored.Scores
+    scores: Scores
     is_truncated: list[bool]
     tokens: int
     entropy: float
@@ -43,7 +50,7 @@ class BatchSummary(msgspec.Struct, frozen=True, array_like=True):
 class RolloutHook(Hook):
     """Decodes and scores before each step. It must precede the hooks that compute micro-batches."""
 
-    def __init__(self, generation: Generation, rollouts: Rollouts) -> None:
+    def __init__(self, generation: Generation, rollouts: Rollouts, checkpointer: Checkpointer) -> None:
         from workers.rollouts.runner import RolloutRunner  # graph mode supports older MindSpore releases
 
         super().__init__(generation)
@@ -55,10 +62,16 @@ class RolloutHook(Hook):
         )
         self._has_signal = not rollouts.rewards or rank_state.replay is not None
         self._has_warned = False
+        self._checkpointer = checkpointer
+        self._failed_steps: dict[int, int] = {}
+        """For each function that is broken at present, the steps of this generation for which that has lasted."""
+        self.seconds = 0.0
+        """The time that the latest step took to generate and score its samples."""
         rank_state.engine.rollouts = self._runner
 
     def before_step(self) -> None:
         """Give the runner the step's completions and advantages. Raises ProgramError if the job cannot learn."""
+        began = time.perf_counter()
         rank_state = self._rank_state
         step = rank_state.state.step
         begin, end = self._generation.groups.micro_batches
@@ -77,6 +90,9 @@ class RolloutHook(Hook):
             with rank_state.page.within(Activity.SAVE):
                 self._show_group(prompts, own[0], summaries[0], advantages)
                 self._require_signal(summaries, advantages, metrics)
+        if rank_state.replay is None:
+            self._require_working_rewards(summaries)
+        self.seconds = time.perf_counter() - began
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics of the validation prompts."""
@@ -109,7 +125,7 @@ class RolloutHook(Hook):
         gathered = self._generation.all_gather(summaries, list[BatchSummary])
         return sorted((each for part in gathered for each in part), key=lambda each: each.number)
 
-    def _find_scores(self, prompts: Round, number: int, completions: Sequence[Completion], step: int) -> stored.Scores:
+    def _find_scores(self, prompts: Round, number: int, completions: Sequence[Completion], step: int) -> Scores:
         """Return the stored scores of these tokens, or compute and store them. A replay reads those of its job."""
         rank_state = self._rank_state
         storage = rank_state.storage
@@ -125,20 +141,22 @@ class RolloutHook(Hook):
             record = stored.RewardRecord(scores, _digest([each.log_probabilities for each in completions]))
             return stored.put_rewards(storage, keys[-1], record)
 
-    def _call_rewards(self, prompts: Round, number: int, completions: Sequence[Completion]) -> stored.Scores:
+    def _call_rewards(self, prompts: Round, number: int, completions: Sequence[Completion]) -> Scores:
         rollouts = self._rollouts
         rank_state = self._rank_state
         if not rollouts.rewards:
-            return stored.Scores([[] for _ in completions])
+            return Scores([[] for _ in completions])
         samples = rollouts.text.validation if prompts.step is None else rollouts.text.train
         groups = [samples[index] for index in select_prompts(rollouts, prompts, number)]
+        sampling = rank_state.engine.sampling
         request = RewardRequest(
             prompts=[each.prompt for each in groups],
             columns=[each.columns for each in groups],
             texts=[rollouts.text.decode(each.tokens) for each in completions],
             token_ids=[each.tokens.tolist() for each in completions],
             step=rank_state.state.step,
-            steps_total=rank_state.steps_total,
+            steps_total=sampling.steps_total(*rank_state.work.duration),  # a replay ends earlier than its job
+            epoch=rank_state.state.step / sampling.steps_per_epoch,
         )
         with rank_state.page.within(Activity.ROLLOUT):  # the functions have a timeout of their own
             return rank_state.rewards.score(request, self._poll)
@@ -173,6 +191,15 @@ class RolloutHook(Hook):
         group = stored.ShownGroup(self._rank_state.state.step + 1, prompt, completions)
         stored.put_shown_group(self._rank_state.storage, self._rank_state.work.job, group)
 
+    def _require_working_rewards(self, summaries: Sequence[BatchSummary]) -> None:
+        """Fail rather than optimize the remaining rewards alone. All members decide alike."""
+        broken = find_broken_functions([each.scores for each in summaries])
+        self._failed_steps = {index: self._failed_steps.get(index, 0) + 1 for index in broken}
+        for index, steps in self._failed_steps.items():
+            if steps >= MAX_FAILED_STEPS:
+                self._checkpointer.save(Guarantee.DURABLE)
+                raise ProgramError(Reason.of("reward_always_fails", steps=steps, why=broken[index]))
+
     def _require_signal(
         self, summaries: Sequence[BatchSummary], advantages: Array, metrics: Mapping[str, float]
     ) -> None:
@@ -184,17 +211,17 @@ class RolloutHook(Hook):
             rank_state.storage.put(key, b"")
             self._has_signal = True
             return
-        steps = rank_state.state.step + 1 - rank_state.step_monitor.history.start.total
+        steps = rank_state.state.step + 1 - rank_state.step_monitor.get_start_step()
         if steps >= MAX_FLAT_STEPS or rank_state.state.step + 1 == rank_state.steps_total:
             if rank_state.storage.size(key) is None:
                 raise ProgramError(Reason.of("rollouts_no_signal", steps=steps, why=explain_flat(summaries, metrics)))
             self._has_signal = True
 
 
-def create_rollout_hook(generation: Generation) -> RolloutHook | None:
+def create_rollout_hook(generation: Generation, checkpointer: Checkpointer) -> RolloutHook | None:
     """Return the hook, if the job has rollouts."""
     rollouts = generation.rank_state.rollouts
-    return None if rollouts is None else RolloutHook(generation, rollouts)
+    return None if rollouts is None else RolloutHook(generation, rollouts, checkpointer)
 
 
 def assess_batches(rollouts: Rollouts, summaries: Sequence[BatchSummary]) -> tuple[Array, dict[str, float]]:
@@ -209,7 +236,8 @@ def assess_batches(rollouts: Rollouts, summaries: Sequence[BatchSummary]) -> tup
         metrics["reward_failures"] = float(sum(each.scores.failures for each in summaries))
     logged = [each.scores.metrics for each in summaries]
     names = sorted({name for each in logged for name in each})
-    return advantages, {name: fmean(each[name] for each in logged if name in each) for name in names} | metrics
+    means = {LOGGED_PREFIX + name: fmean(each[name] for each in logged if name in each) for name in names}
+    return advantages, means | metrics
 
 
 def find_error(summaries: Sequence[BatchSummary]) -> Reason | None:

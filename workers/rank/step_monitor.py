@@ -123,6 +123,10 @@ class StepMonitor:
         """Return how many of the steps up to `step` were applied, and why the others were not."""
         return self.history.count_steps(step)
 
+    def get_start_step(self) -> int:
+        """Return the number of steps that the job in `start_from` has run."""
+        return self.history.start.total
+
     def get_audited_step(self) -> int:
         """Return the latest step that has passed an audit."""
         return self.history.audited

@@ -24,9 +24,9 @@ REPORT_FIELDS = "step_seconds", "shard_seconds", "reduce_seconds", "bubble_secon
 
 
 class StepWatch:
-    """Times one step. A discarded step is not counted."""
+    """Times one step, which began `rollout_seconds` ago. A discarded step is not counted."""
 
-    def __init__(self, clock: Clock, reduce: Reduce, group: Group) -> None:
+    def __init__(self, clock: Clock, reduce: Reduce, group: Group, rollout_seconds: float = 0.0) -> None:
         self._clock = clock
         self._times = reduce.times
         self._group = group
@@ -34,7 +34,7 @@ class StepWatch:
         self._exchanging_before = reduce.times.exchange_seconds
         self._adding_before = reduce.times.sum_seconds
         self._waiting_before = group.waiting
-        self._began = time.perf_counter()
+        self._began = time.perf_counter() - rollout_seconds
 
     def end(self) -> Clock:
         """Count the step and return its time breakdown."""

@@ -100,7 +100,7 @@ class Trainer:
         self._guard = AnomalyGuard(self.generation, self._auditor, self._checkpointer)
         self._hooks: list[Hook] = []
         self._leave_if_planned = partial(_leave_if_planned, self.generation, self._hooks)
-        self._rollout_hook = create_rollout_hook(self.generation)
+        self._rollout_hook = create_rollout_hook(self.generation, self._checkpointer)
         self._evaluator = Evaluator(self.generation, self._checkpointer, self._leave_if_planned, self._rollout_hook)
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
@@ -167,7 +167,8 @@ class Trainer:
             hook.before_step()
         engine = self.rank_state.engine
         index = self.rank_state.state.step
-        watch = StepWatch(engine.clock, self.generation.reduce, self.generation.group)
+        rollout_seconds = 0.0 if self._rollout_hook is None else self._rollout_hook.seconds
+        watch = StepWatch(engine.clock, self.generation.reduce, self.generation.group, rollout_seconds)
         computed = self._compute_gradients(index)
         try:
             reduced = self._reduce_gradients(index, computed)

@@ -12,9 +12,9 @@ import pytest
 from tests.eventually import eventually
 from workers.common.errors import ProgramError, StepAborted
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.rewards import RewardRequest, RewardSource
+from workers.common.rewards import RewardRequest, RewardSource, Scores
 from workers.rollouts.rewards import built_in, process
-from workers.rollouts.rewards.process import RewardProcess, build_arguments, find_answers
+from workers.rollouts.rewards.process import RewardProcess, build_arguments, find_answers, find_broken_functions
 
 pytestmark = pytest.mark.slow
 
@@ -31,6 +31,7 @@ def length(completions, scale=1, **kwargs):
 def inspects(prompts, completions, completion_ids, level, trainer_state, log_metric, log_extra):
     print("muster-reply {}", end="")
     assert not sys.stdin.read() and "mindspore" not in sys.modules
+    assert os.path.exists("workers.py")
     assert (trainer_state.global_step, trainer_state.max_steps) == (3, 10)
     assert prompts[1:3] == ["p", [{"role": "user", "content": "q"}]]
     assert completions[1:3] == ["bb", [{"role": "assistant", "content": "ccc"}]]
@@ -216,6 +217,12 @@ def test_the_child_and_its_children_end_with_a_killed_rank(tmp_path):
         finally:
             rank.send_signal(signal.SIGKILL)
     eventually(lambda: all(map(has_ended, pids)))
+
+
+def test_a_function_is_broken_if_it_fails_and_gives_no_reward_in_a_step():
+    failed = Scores([[None, None, 1]], 1, "why", failed_function=1)
+    assert find_broken_functions([Scores([[None, None, 0]]), failed]) == {1: "why"}
+    assert find_broken_functions([Scores([[None, 0, 0]]), failed]) == {}
 
 
 def test_the_answer_is_in_one_of_the_usual_columns():

@@ -30,7 +30,7 @@ SIGNAL_BASE = 128
 PARENT_POLL_SECONDS = 0.5
 MAX_ERROR_CHARACTERS = 300
 MAX_METRICS = 100
-MAX_METRIC_CHARACTERS = 100
+MAX_METRIC_CHARACTERS = 80
 MAX_REWARD = 3.4e38
 """The range of float32."""
 FOLDER = Path(__file__).parent
@@ -89,11 +89,12 @@ def seed_generators(seed: int) -> None:
 
 
 def import_file(file: Path, seed: int) -> ModuleType:
-    """Import a file under its own name if that is free, so that its siblings and `multiprocessing` find it."""
+    """Import a file in its folder, and under its own name if that is free, where siblings and pickle look for it."""
     if file.parent != FOLDER:
         with suppress(ImportError):  # a function that imports it in its first call would miss the seed
             importlib.import_module("numpy.random")
         sys.path.insert(0, str(file.parent))
+        os.chdir(file.parent)
     seed_generators(seed)
     name = file.stem if file.parent != FOLDER else f"muster_{file.stem}"
     while name in sys.modules:
@@ -216,9 +217,11 @@ def serve() -> None:
         reply = {}
         try:
             if "file" in request:
-                functions.append(load_function(**request))
+                functions.append((load_function(**request), os.getcwd()))
             else:
-                reply = call_function(functions[request["index"]], request)
+                function, folder = functions[request["index"]]
+                os.chdir(folder)
+                reply = call_function(function, request)
         except Mistake as mistake:
             reply = mistake.reply
         replies.write(b"\n" + REPLY_PREFIX + json.dumps(reply).encode() + b"\n")

@@ -241,6 +241,15 @@ class RewardProcess:
         return CallFailed(why, is_mistake=reply["error"] != "reward_raised")
 
 
+def find_broken_functions(scores: Sequence[Scores]) -> dict[int, Reason]:
+    """Return, by index, the failure of each function that has failed in a step and given none of its rewards."""
+    failed = {each.failed_function: Reason(each.error, each.error_parts) for each in reversed(scores)}
+    rows = [row for each in scores for row in each.rewards]
+    return {
+        index: why for index, why in failed.items() if index is not None and all(row[index] is None for row in rows)
+    }
+
+
 def locate_function(source: RewardSource) -> tuple[Path, str]:
     """Return the file and the name of a function. Raises ProgramError for an unknown built-in one."""
     if source.file is not None:
