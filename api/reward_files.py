@@ -43,7 +43,7 @@ def name_reward_files(options: Json) -> tuple[dict[str, Path], Json]:
     """Return the local files of the rewards by name, and the options that name them. Raises ValueError."""
     if not options.get("reward"):
         return {}, {}
-    paths = {}
+    paths: dict[str, Path] = {}
     rewards = []
     prefixes: dict[Path, str] = {}
     for file, function in map(split_reward, locate_rewards(options["reward"], Path.cwd())):
@@ -127,7 +127,7 @@ def try_rewards(dry_run: Json, paths: Mapping[str, Path]) -> Json:
             source = RewardSource(function, Path(folder, file) if file else None)
             if why := _score_samples(preview["reward_test"], name, source, params.reward_timeout):
                 # The job's environment may have a package that this machine lacks.
-                is_missing = "reward_missing_module" in kinds_in(why)
+                is_missing = "reward_missing_module" in kinds_in(why) or "ModuleNotFoundError" in why
                 messages = preview["notes"] if is_missing else preview["reward_test"]["errors"]
                 why = Reason.of("reward_untested", why=why) if is_missing else why
                 messages.append({"text": str(why), "parts": why.parts})

@@ -121,8 +121,8 @@ def test_a_dry_run_shows_a_prompt_and_each_rewards_result():
 
 
 def test_a_package_that_only_the_job_has_gives_a_note():
-    write_files({"own.py": "from absent_package import f"})
-    result = run_dry(f"{GRPO} --reward own.py:f")
+    write_files({"own.py": "def f(**_): import absent_package", "other.py": "from absent_package import f"})
+    result = run_dry(f"{GRPO} --reward own.py:f,other.py:f")
     assert (result.exit_code, has_code(result.output, "reward_untested")) == (0, True)
 
 
