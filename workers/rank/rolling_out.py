@@ -103,6 +103,9 @@ class RolloutHook(Hook):
         decoded = self._runner.decode(prompts, [number for share in shares for number in range(*share)])
         own = {number: batch for number, batch in decoded.items() if batch is not None}
         _, metrics = assess_batches(rollouts, self._score_all(prompts, own, self._rank_state.state.step))
+        if rollouts.rewards:  # `keep_best` needs its metric even if no completion has got a reward
+            names = ["reward", *(f"rewards/{name}" for name in rollouts.policy.reward_names)]
+            metrics = dict.fromkeys(names, math.nan) | metrics
         if rollouts.evaluates_loss:
             metrics |= dict.fromkeys(DISTILLATION_METRICS, self._compute_mean_loss(decoded))
         return {EVALUATION_PREFIX + name: value for name, value in metrics.items()}
