@@ -76,7 +76,8 @@ def check_layouts(report: Report) -> None:
 def check_faults(report: Report, kills: int = KILLS) -> None:
     """Compare the hashes with and without faults, through the host and with HCCL."""
     with TemporaryDirectory(prefix="rollouts-") as folder:
-        job = _describe_job(Path(folder), kills + 2, count_steps(kills))  # each new process takes another device
+        # Each new process takes another device. A kill can take one step more than on CPUs.
+        job = _describe_job(Path(folder), kills + 2, count_steps(kills) + kills)
         found = {"undisturbed": run_undisturbed(job, 1, Path(folder, "undisturbed"))}
         for transport in TRANSPORTS:
             fields = job | {"transport": transport}

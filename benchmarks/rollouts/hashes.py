@@ -98,7 +98,7 @@ def _inject_faults(run: LocalRun, kills: int, rng: random.Random) -> None:
     run.wait_all(("ready",))
     run.send_plan(generation)
     for kill in range(kills):
-        time.sleep(rng.random() * _wait_for_step(run, hosts, generation))
+        _wait_within_step(run, hosts[0], rng.random() * _wait_for_step(run, hosts, generation))
         os.kill(run.ranks[hosts.pop(rng.randrange(2))].report.pid, signal.SIGKILL)
         if run.wait_all(("parked", "finished"), generation, hosts) == "finished":
             raise RuntimeError(f"the job ended after {kill} of {kills} kills")
@@ -122,6 +122,14 @@ def _wait_for_step(run: LocalRun, hosts: Sequence[int], generation: int) -> floa
     with run.changed:
         run.changed.wait_for(lambda: rank.report.applied > rank.report.entered or rank.report.failure or rank.exit)
     return time.monotonic() - began
+
+
+def _wait_within_step(run: LocalRun, host: int, seconds: float) -> None:
+    """Wait, but not beyond the present step. A generation's first step can take as long as many others."""
+    rank = run.ranks[host]
+    applied = rank.report.applied
+    with run.changed:
+        run.changed.wait_for(lambda: rank.report.applied > applied, seconds)
 
 
 def compare_hashes(report: Report, name: str, fields: Json, kills: int = KILLS, layouts: Any = LAYOUTS) -> None:
