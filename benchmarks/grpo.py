@@ -15,7 +15,8 @@ from collections.abc import Callable
 
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
 from benchmarks.report import Report
-from benchmarks.rollouts.emulator import check_emulator
+from benchmarks.rollouts.emulator import check_faults, check_layouts, check_passes
+from benchmarks.rollouts.flaky import check_flaky_rewards
 from benchmarks.rollouts.frequencies import check_frequencies
 from benchmarks.rollouts.gradients import check_gradients
 from benchmarks.rollouts.hashes import check_hashes
@@ -27,7 +28,10 @@ CHECKS: dict[str, Callable[[Report], None]] = {
     "gradients": check_gradients,
     "frequencies": check_frequencies,
     "mismatch": check_mismatch,
-    "emulator": check_emulator,
+    "flaky": check_flaky_rewards,
+    "launches": check_passes,
+    "emulator-layouts": check_layouts,
+    "emulator-faults": check_faults,
 }
 COMPARISONS = {"learning": compare_learning, "speed": compare_speed}
 """The sections that take the published model."""

@@ -23,13 +23,6 @@ GOAL_MODELS = "llama", "mistral", "qwen3"
 OTHER_MODELS = "gemma3_text", "qwen3_moe", "qwen3_5_text"
 
 
-def check_emulator(report: Report) -> None:
-    """Count the launches of each family, and compare the hashes with both transports."""
-    check_passes(report)
-    check_layouts(report)
-    check_faults(report)
-
-
 def check_passes(report: Report) -> None:
     """Decode one batch of each family on one NPU: in bf16 for its launches, and in fp32 for its mismatch."""
     with TemporaryDirectory(prefix="rollouts-") as folder:

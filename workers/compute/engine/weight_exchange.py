@@ -62,6 +62,9 @@ class GatheredMemory(Protocol):
     def list_tensors(self, names: Collection[str]) -> Iterator[tuple[int, Value]]:
         """Yield the owner and this rank's memory of each weight that `claim` has returned."""
 
+    def list_lent(self, names: Collection[str]) -> dict[str, Value]:
+        """Return the gathered values of those weights that this rank does not hold in the type that is read."""
+
     def describe_gradient(self, name: str) -> SlotFormat:
         """Return the format of a parameter's gradients or buffer updates."""
 

@@ -73,7 +73,7 @@ def _find_other_sources(program: Program) -> dict[int, FileSource]:
     for item in list_parameters(program):
         if (path := get_source(item)) and (bound := get_binding(item)):
             models[path].append((item, bound.name))
-    sources = {}
+    sources: dict[int, FileSource] = {}
     for path, named in models.items():
         tensors = index_weights([path])
         if missing := [name for _, name in named if name not in tensors]:

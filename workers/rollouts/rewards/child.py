@@ -173,7 +173,7 @@ def call_function(function: Callable[..., Any], request: Mapping[str, Any]) -> d
         if inspect.isawaitable(result):
             result = get_event_loop().run_until_complete(result)
         is_sequence = isinstance(result, Iterable) and not isinstance(result, str | bytes | Mapping | set)
-        if is_sequence and getattr(result, "ndim", 1):
+        if is_sequence and getattr(result, "ndim", None) != 0:
             result = list(result)
     except BaseException as error:
         exception = describe_exception(error, is_logged=not request["is_retry"])
