@@ -46,7 +46,8 @@ class Task:
     evaluates: bool
 
 
-LEARNING = Task(steps=10, global_batch=16, micro_batch=8, max_tokens=12, evaluates=True)
+LEARNING = Task(steps=5, global_batch=16, micro_batch=8, max_tokens=12, evaluates=True)
+"""With more steps, chance decides whether a run settles on "4 + 5 = 9" (a reward of 0.36) or finds "9" (1.0)."""
 SPEED = Task(steps=3, global_batch=32, micro_batch=8, max_tokens=64, evaluates=False)
 
 
@@ -69,7 +70,7 @@ def describe_params(model: Path, task: Task) -> Json:
     """Return the recipe's options. The others have TRL's defaults."""
     params: Json = {"objective": "grpo", "model": str(model), "data": str(EXAMPLE / "prompts.jsonl")}
     params |= {"reward": [f"{EXAMPLE}/rewards.py:digits"], "max_completion_length": task.max_tokens}
-    params |= {"lora": 8, "lora_targets": "all-linear", "learning_rate": 1e-3}
+    params |= {"lora": 8, "lora_targets": "all-linear", "learning_rate": 1e-3, "rollout_batch_size": task.global_batch}
     return params | ({"validation_data": str(EXAMPLE / "validation.jsonl")} if task.evaluates else {"validation": 0})
 
 
@@ -104,7 +105,10 @@ def train_trl(params: Json, task: Task, seed: int, **changes: Any) -> Run:
     request = convert_params(params) | ({"validation": params["validation_data"]} if task.evaluates else {})
     settings = {"max_steps": task.steps, "seed": seed, "learning_rate": params["learning_rate"]}
     settings |= {"per_device_train_batch_size": task.micro_batch, "eval_on_start": task.evaluates}
-    settings |= {"gradient_accumulation_steps": task.global_batch // task.micro_batch, "per_device_eval_batch_size": 32}
+    settings |= {
+        "gradient_accumulation_steps": task.global_batch // task.micro_batch,
+        "per_device_eval_batch_size": task.global_batch,
+    }
     request["settings"] |= settings | changes
     found = run_trl(request)
     rewards = [float(entry["eval_reward"]) for entry in found["history"] if "eval_reward" in entry]
@@ -153,7 +157,7 @@ def compare_speed(report: Report, model: Path) -> None:
     """Compare the step time and the peak memory, each with TRL's better setting."""
     params = describe_params(model, SPEED) | {"learning_rate": 1e-5}  # so that the completions keep their length
     peers = {"TRL": train_trl(params, SPEED, 0)}
-    ours = train_muster(params | {"rollout_batch_size": SPEED.global_batch}, SPEED, 0)
+    ours = train_muster(params, SPEED, 0)
     peers["TRL with gradient checkpointing"] = train_trl(params, SPEED, 0, gradient_checkpointing=True)
     for name, run in peers.items():
         seconds = median(ours.seconds), median(run.seconds)
