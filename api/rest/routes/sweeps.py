@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Depends, Query, Request
 
 from api.finetune.report import explain_option_error
+from api.finetune.request import read_on_policy
 from api.rest.access import Caller, resolve_team
 from api.rest.audit_log import READ_METHODS, annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -87,6 +88,7 @@ def submit_sweep(
         skip_audit_log(by.request)
     if not isinstance(sweep.job, dict):
         sweep.job = _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
+    _choose_default_metric(sweep)
     trials = list_trials(sweep)
     base = submit_draft(SpecDraft.of(sweep.job), back, by, dry_run=True)
     # A retry derives the same id, and thus creates nothing.
@@ -101,6 +103,15 @@ def submit_sweep(
     return SweepSubmitted(
         id=None if dry_run else name, trials=trials, steps=round(steps), epochs=round(epochs, 2), **warnings
     )
+
+
+def _choose_default_metric(sweep: SweepSpec) -> None:
+    """Rank the trials of GRPO by their held-out reward, since they report no validation loss."""
+    params = sweep.job.get("params")
+    is_grpo = isinstance(params, dict) and params.get("objective") == "grpo" and read_on_policy(sweep.job) is not None
+    if is_grpo and "metric" not in sweep.model_fields_set:
+        sweep.metric = "eval_reward"
+        sweep.mode = sweep.mode or "max"
 
 
 def _read_spec(job: str, back: Backend, by: Submitter) -> Json:

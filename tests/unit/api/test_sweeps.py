@@ -38,6 +38,14 @@ def test_a_grid_sets_each_combination_and_seed_once(bench):
     assert "sweep_controls_job" in bench.user.post(f"/v1/jobs/{jobs[0]['id']}/resume").text
 
 
+@pytest.mark.parametrize(("fields", "goal"), [({}, ["eval_reward", "max"]), ({"metric": "loss"}, ["loss", "min"])])
+def test_grpo_is_ranked_by_its_held_out_reward_by_default(bench, fields, goal):
+    params = {"model": "/model", "data": "/prompts.jsonl", "objective": "grpo", "reward": "exact"}
+    sweep = post(bench, job={"params": params}, space={"seed": [1, 2]}, **fields).json()["id"]
+    options = bench.user.get(f"/v1/sweeps/{sweep}").json()["options"]
+    assert [options["metric"], options["mode"]] == goal
+
+
 def test_random_values_depend_only_on_the_seed_and_the_number():
     def draw(trials, seed=0):
         space = {"a": "log(1e-4, 1)", "b": "int(1, 3)"}
