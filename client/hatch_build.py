@@ -17,6 +17,6 @@ class SharedSourcesHook(BuildHookInterface):
         paths = [
             path for pattern in (*self.config["modules"], *self.config["resources"]) for path in root.glob(pattern)
         ]
-        paths += [spec.parent for spec in root.glob("examples/*/job.yaml")]
+        paths += [root / "examples" / "grpo", *(spec.parent for spec in root.glob("examples/*/job.yaml"))]
         build_data["force_include"][str(root / "deploy" / "package")] = "muster"
         build_data["force_include"] |= {str(path): f"muster/{path.relative_to(root).as_posix()}" for path in paths}

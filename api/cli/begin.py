@@ -11,7 +11,9 @@ from service.settings import ROOT
 from workers.common.jobfolder.names import did_you_mean
 from workers.recipes import finetune
 
-FOLDERS = [finetune.FOLDER, *(path.parent for path in (ROOT / "examples").glob("*/job.yaml"))]
+GRPO = ROOT / "examples" / "grpo"
+"""Prompts and a reward for `muster finetune`. Every other example is a job folder."""
+FOLDERS = [finetune.FOLDER, GRPO, *(path.parent for path in (ROOT / "examples").glob("*/job.yaml"))]
 EXAMPLES = dict(sorted((folder.name, folder) for folder in FOLDERS))
 
 
@@ -42,4 +44,6 @@ def example(
     if folder.exists():
         raise ValueError(f"{folder} already exists; choose another folder: `muster example {name} FOLDER`")
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    out.print(f"{folder}: edit it, then run `muster submit {folder} --follow`")
+    finetuning = f"finetune MODEL {folder}/prompts.jsonl --objective grpo --reward {folder}/rewards.py:digits"
+    arguments = finetuning if source == GRPO else f"submit {folder} --follow"
+    out.print(f"{folder}: edit it, then run `muster {arguments}`")

@@ -89,6 +89,8 @@ def test_cli_and_sdk_work_without_the_heavy_libraries(installed, url, tmp_path):
 def test_the_wheel_has_the_whole_fine_tuning_recipe(installed, tmp_path):
     Laptop(installed, tmp_path).muster("example", "finetune", tmp_path / "copy")
     assert packing.pack(tmp_path / "copy")[0] == packing.pack(finetune.FOLDER)[0]
+    Laptop(installed, tmp_path).muster("example", "grpo", tmp_path / "grpo")
+    assert (tmp_path / "grpo" / "rewards.py").is_file()
 
 
 def test_both_distributions_must_have_the_same_version(installed, tmp_path):
