@@ -23,6 +23,7 @@ nav:
   - tutorial.md
   - User guides:
       - guides/finetune.md
+      - guides/reinforcement-learning.md
       - guides/pretraining.md
       - guides/generate.md
       - guides/adapters.md
@@ -61,6 +62,7 @@ nav:
       - index.zh.md
       - tutorial.zh.md
       - guides/finetune.zh.md
+      - guides/reinforcement-learning.zh.md
       - guides/pretraining.zh.md
       - guides/programs.zh.md
       - guides/scripts.zh.md

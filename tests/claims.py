@@ -14,6 +14,7 @@ README_CLAIMS = {
     ],
     "Fine-tune Llama, Qwen2 to Qwen3.5, Mistral or Gemma 3 in one command.": [
         "e2e/test_finetune.py::test_two_commands_give_a_fine_tuned_model",
+        "e2e/test_flaky_rewards.py",
     ],
     "Train models that exceed one rank's memory": [
         "e2e/test_memory_limits.py::test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more",
