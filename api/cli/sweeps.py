@@ -46,7 +46,9 @@ def submit_sweep(
     ] = None,
     method: Annotated[Literal["grid", "random", "halving"] | None, typer.Option(help="default: grid")] = None,
     trials: Annotated[int | None, typer.Option(help="number of random trials")] = None,
-    metric: Annotated[str | None, typer.Option(help="the metric that ranks the trials (default: eval_loss)")] = None,
+    metric: Annotated[
+        str | None, typer.Option(help="the metric that ranks the trials (default: eval_loss, or eval_reward with GRPO)")
+    ] = None,
     mode: Annotated[Literal["min", "max"] | None, typer.Option(help="default: min for a loss")] = None,
     repeats: Annotated[int | None, typer.Option(help="seeds per trial (default: 1)")] = None,
     parallel: Annotated[int | None, typer.Option(help="the most jobs that run or queue at once (default: 8)")] = None,

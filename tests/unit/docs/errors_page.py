@@ -163,19 +163,21 @@ NESTED = {
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices mixture_sample",
     "corruption_permanent.what": "audit_(gradients|state)",
-    "conformance_skipped.why": "conformance_(off|node_off|verified|verified_pretraining)",
+    "conformance_skipped.why": "conformance_(off|node_off|verified|verified_pretraining|verified_rollouts)",
     "conformance_mismatch.difference": (
-        "conformance_(difference|missing_parameter|data|columns|batch|omitted|leak|metric)"
+        "conformance_(difference|missing_parameter|data|columns|batch|omitted|leak|metric|sampler)"
     ),
+    "conformance_sampler.other": "conformance_by_(plain|training)",
+    "teacher_other_tokenizer.theirs": "teacher_no_token",
     "conformance_data.dataset": "conformance_(training|evaluation)_set",
     "conformance_data.difference": (
         "conformance_(size|row_columns|fixed_epochs|other_values|pairing|frequency|source_share|source_order)"
     ),
-    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs|passes|block)",
+    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs|passes|block|sampler)",
     "conformance_part_skipped.why": (
         "conformance_(limits|model_parallel|random|evaluation_overflow|update_too_large|no_update|partial_state)"
         " conformance_(other_trained|gradient_not_finite|pass_cost|needs_passes|other_calls|block_not_finite)"
-        " conformance_block_(jump|unresolved)"
+        " conformance_block_(jump|unresolved) conformance_sampler_unseen"
     ),
     "conformance_mismatch.remedy": "conformance_remedy_.*",
     "conformance_difference.what": "conformance_(loss|tensor|in_block)",
@@ -254,7 +256,7 @@ NESTED = {
 """Space-separated regexes of the codes that appear in each `code.argument`."""
 CONTEXTS = {
     "*A part of a conformance verdict:* {}": (
-        "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped)"
+        "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped) conformance_sampler_agrees"
         " conformance_(stream_agrees|sources_agree|source_pipelines|overlap_unchecked|average)"
         " conformance_(head_agrees|sampled_updates_agree)"
     ),
