@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
 from benchmarks.report import Report
+from benchmarks.rollouts.distillation import check_distillation
 from benchmarks.rollouts.emulator import check_faults, check_layouts, check_passes
 from benchmarks.rollouts.flaky import check_flaky_rewards
 from benchmarks.rollouts.frequencies import check_frequencies
@@ -29,6 +30,7 @@ CHECKS: dict[str, Callable[[Report], None]] = {
     "frequencies": check_frequencies,
     "mismatch": check_mismatch,
     "flaky": check_flaky_rewards,
+    "distillation": check_distillation,
     "launches": check_passes,
     "emulator-layouts": check_layouts,
     "emulator-faults": check_faults,
