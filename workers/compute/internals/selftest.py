@@ -181,6 +181,7 @@ FEATURES = (
         probes={"libdnnl: the matmul primitive in an audited release": "matmul_kernel:probe_primitive"},
         is_required=False,
     ),
+    Feature("faster repeated calls of a graph", {".nn.cell": "_DEFAULT_JIT_CONFIG"}, is_required=False),
     Feature("ctx.AdamW's CPU kernel", probes={"libnnacl: AdamFp32": "adam_kernel:probe_kernel"}),
 )
 ARGUMENTS: Mapping[str, Callable[[], list[Any]]] = {
