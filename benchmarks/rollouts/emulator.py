@@ -5,7 +5,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.report import Report
-from benchmarks.rollouts.hashes import KILLS, LAYOUTS, count_steps, require_one_hash, run_disturbed, run_undisturbed
+from benchmarks.rollouts.hashes import KILLS, LAYOUTS, require_one_hash, run_disturbed, run_undisturbed
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from tests.numerics.device_rollouts import describe_batch, describe_device_job, run_rollouts
@@ -69,15 +69,10 @@ def check_layouts(report: Report) -> None:
 def check_faults(report: Report, kills: int = KILLS) -> None:
     """Compare the hashes with and without faults, through the host and with HCCL."""
     with TemporaryDirectory(prefix="rollouts-") as folder:
-        # Each new process takes another device. A kill can take one step more than on CPUs.
-        job = _describe_job(Path(folder), kills + 2, count_steps(kills) + kills)
-        found = {"undisturbed": run_undisturbed(job, 1, Path(folder, "undisturbed"))}
+        job = _describe_job(Path(folder), kills + 2, LAYOUT_STEPS)  # each new process takes another device
         for transport in TRANSPORTS:
-            fields = job | {"transport": transport}
-            found[f"with faults, {transport}"] = run_disturbed(
-                fields, Path(folder, transport), kills, (2, {"stages": 2})
-            )
-    require_one_hash(report, "emulator", f"with {kills} kills, a rescale and a restart, with both transports", found)
+            found = run_disturbed(job | {"transport": transport}, Path(folder, transport), kills, (2, {"stages": 2}))
+            require_one_hash(report, f"emulator, {transport}", f"with {kills} kills, a rescale and a restart", found)
 
 
 def _describe_job(folder: Path, devices: int, steps: int) -> dict[str, Any]:

@@ -24,7 +24,6 @@ from workers.recipes.finetune import FOLDER
 
 Json = dict[str, Any]
 KILLS = 20
-STEPS_PER_KILL = 2
 LAYOUT_STEPS = 6
 LAYOUTS: Mapping[str, tuple[int, Json]] = {
     "one rank": (1, {}),
@@ -62,18 +61,23 @@ def run_undisturbed(fields: Json, ranks: int, scratch: Path) -> Hashes:
     return hash_run(run.result, run.records, scratch)
 
 
-def run_disturbed(fields: Json, scratch: Path, kills: int, last: tuple[int, Json] = (1, {}), seed: int = 0) -> Hashes:
-    """Kill and replace one of two ranks at seeded times, then kill both, and finish with the `last` ranks and layout.
+def run_disturbed(
+    fields: Json, scratch: Path, kills: int, last: tuple[int, Json] = (1, {}), seed: int = 0
+) -> dict[str, Hashes]:
+    """Return the hashes of a job with faults, and of the same steps without any.
 
-    After the first kill, the survivor trains alone for a step. The job needs `count_steps(kills)` steps.
+    One of two ranks is killed and replaced at seeded times. After the first kill, the survivor trains alone for a step.
+    Then both are killed, and the job finishes with the `last` ranks and layout. Its length follows from how far it has
+    come by then, so it cannot end before its faults.
     """
-    spec = read_spec(FOLDER) | fields | {"checkpoint": {"every_steps": 2}}
-    first = LocalRun(spec, FOLDER, 2, scratch, SERVERS)
+    fields = fields | {"params": fields["params"] | {"schedule": "constant"}, "checkpoint": {"every_steps": 2}}
+    first = LocalRun(read_spec(FOLDER) | fields | {"steps": 1 << 20}, FOLDER, 2, scratch, SERVERS)
     try:
         _inject_faults(first, kills, random.Random(seed))
     finally:
         first.end()
-    second = LocalRun(spec | {"layout": last[1]}, FOLDER, last[0], scratch, SERVERS)
+    fields["steps"] = max(int(path.stem) for path in scratch.glob("storage/**/rollouts/*.json")) + 2
+    second = LocalRun(read_spec(FOLDER) | fields | {"layout": last[1]}, FOLDER, last[0], scratch, SERVERS)
     second.below = find(FolderStorage(scratch / "storage"), "local", None).number + 1
     try:
         second.wait_all(("ready",))
@@ -84,12 +88,9 @@ def run_disturbed(fields: Json, scratch: Path, kills: int, last: tuple[int, Json
     report = second.ranks[0].report
     if report.result is None or report.restored is None or not report.restored.step:
         raise RuntimeError("the job did not restart from a checkpoint")
-    return hash_run(report.result, (each for rank in first.ranks + second.ranks for each in rank.records), scratch)
-
-
-def count_steps(kills: int) -> int:
-    """Return a length at which a job outlasts its faults."""
-    return STEPS_PER_KILL * kills + 6
+    records = (each for rank in first.ranks + second.ranks for each in rank.records)
+    disturbed = hash_run(report.result, records, scratch)
+    return {"with faults": disturbed, "undisturbed": run_undisturbed(fields, 1, scratch / "undisturbed")}
 
 
 def _inject_faults(run: LocalRun, kills: int, rng: random.Random) -> None:
@@ -100,8 +101,7 @@ def _inject_faults(run: LocalRun, kills: int, rng: random.Random) -> None:
     for kill in range(kills):
         _wait_within_step(run, hosts[0], rng.random() * _wait_for_step(run, hosts, generation))
         os.kill(run.ranks[hosts.pop(rng.randrange(2))].report.pid, signal.SIGKILL)
-        if run.wait_all(("parked", "finished"), generation, hosts) == "finished":
-            raise RuntimeError(f"the job ended after {kill} of {kills} kills")
+        run.wait_all(("parked",), generation, hosts)
         newcomer = run.add()
         run.wait_all(("ready",), 0, [newcomer])
         if kill == 0:
@@ -140,9 +140,7 @@ def compare_hashes(report: Report, name: str, fields: Json, kills: int = KILLS, 
             for number, (label, (ranks, layout)) in enumerate(layouts.items())
         }
         require_one_hash(report, name, f"in {len(layouts)} layouts", found)
-        longer = fields | {"steps": count_steps(kills)}
-        found = {"undisturbed": run_undisturbed(longer, 1, Path(folder, "undisturbed"))}
-        found["with faults"] = run_disturbed(longer, Path(folder, "faults"), kills, (2, {"stages": 2}))
+        found = run_disturbed(fields, Path(folder, "faults"), kills, (2, {"stages": 2}))
         require_one_hash(report, name, f"with {kills} kills, a rescale and a restart", found)
 
 

@@ -6,7 +6,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from benchmarks.rollouts import gradients
-from benchmarks.rollouts.hashes import LAYOUTS, count_steps, run_disturbed, run_undisturbed
+from benchmarks.rollouts.hashes import LAYOUTS, run_disturbed, run_undisturbed
 from benchmarks.rollouts.mismatch import MAX_MISMATCH, measure_mismatch
 from tests.numerics.finetune.rollouts import FAMILIES, describe_job
 from tests.numerics.runs import train
@@ -38,7 +38,7 @@ def test_the_sampler_has_the_probabilities_of_the_trained_weights(tmp_path, mode
 def job(tmp_path_factory):
     """A job with many features, and its hashes on one rank."""
     folder = tmp_path_factory.mktemp("grpo")
-    fields = describe_job(folder, "qwen3", TOGETHER, steps=count_steps(1), evaluate_every=5)
+    fields = describe_job(folder, "qwen3", TOGETHER, steps=5, evaluate_every=3)
     return fields, run_undisturbed(fields, 1, folder)
 
 
@@ -51,9 +51,9 @@ def test_weights_and_sampler_are_bitwise_identical_in_any_layout(tmp_path, job, 
 
 
 @pytest.mark.sample(1, group="rollouts across layouts and faults")
-def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_path, job):
-    fields, expected = job
-    assert run_disturbed(fields, tmp_path, kills=1) == expected
+def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_path):
+    found = run_disturbed(describe_job(tmp_path, "qwen3", TOGETHER, evaluate_every=5), tmp_path, kills=1)
+    assert found["with faults"] == found["undisturbed"]
 
 
 def test_a_job_whose_rewards_never_differ_fails_early_and_shows_its_completions(tmp_path):
