@@ -24,6 +24,7 @@ from workers.recipes.finetune import FOLDER
 
 Json = dict[str, Any]
 KILLS = 20
+MAX_STEPS = 10_000
 LAYOUT_STEPS = 6
 LAYOUTS: Mapping[str, tuple[int, Json]] = {
     "one rank": (1, {}),
@@ -71,7 +72,7 @@ def run_disturbed(
     come by then, so it cannot end before its faults.
     """
     fields = fields | {"params": fields["params"] | {"schedule": "constant"}, "checkpoint": {"every_steps": 2}}
-    first = LocalRun(read_spec(FOLDER) | fields | {"steps": 1 << 20}, FOLDER, 2, scratch, SERVERS)
+    first = LocalRun(read_spec(FOLDER) | fields | {"steps": MAX_STEPS}, FOLDER, 2, scratch, SERVERS)
     try:
         _inject_faults(first, kills, random.Random(seed))
     finally:
