@@ -7,7 +7,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import mindspore.nn.cell as cells
-from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, get_context, nn, ops
+from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, context, nn, ops
 from mindspore.nn.cell import _cell_graph_executor
 from mindspore.ops.function import random_func
 
@@ -57,7 +57,7 @@ def run_graph(graph: Callable[..., Any], inputs: Sequence[Tensor]) -> Any:
 
     That lookup takes about a millisecond, which is several percent of a small model's step.
     """
-    is_compiled_cell = CAN_SKIP_LOOKUP and isinstance(graph, nn.Cell) and get_context("mode") == GRAPH_MODE
+    is_compiled_cell = CAN_SKIP_LOOKUP and isinstance(graph, nn.Cell) and context._get_mode() == GRAPH_MODE
     if not is_compiled_cell:
         return graph(*inputs)
     cell: nn.Cell = graph
