@@ -86,7 +86,8 @@ class Program:
     - `flops_per_token` is the floating-point operations of one token's forward and backward passes, without
       recomputation. With it, a job on accelerators reports its model FLOPs utilization, `mfu`.
     - `buffers` gives the reduction for each non-trainable parameter that the forward pass modifies. Batch normalization
-      statistics are declared automatically.
+      statistics are declared automatically. A function in place of a reduction takes the sum of the micro-batches'
+      changes as a NumPy array, and returns the change to apply instead.
     - `weights` gives the network's initial weights: a safetensors or .ckpt file, a shard index, a folder, or a list of
       these. Every parameter must be in them, except those that match a pattern in `new_parameters`, such as "*.lora_*".
     - `largest_sample` is the index of the sample that needs the most memory, if `collate` pads to several lengths. In
@@ -103,7 +104,7 @@ class Program:
     collate: Callable[[Sequence[Any]], tuple[Any, ...]] | None = None
     transform: Callable[[Any, np.random.Generator], Any] | None = None
     on_gradients: Callable[[tuple[Any, ...]], tuple[Any, ...]] | None = None
-    buffers: Mapping[str, BufferKind] = field(default_factory=dict)
+    buffers: Mapping[str, BufferKind | Callable[[Any], Any]] = field(default_factory=dict)
     extra_state: Sequence[Any] = ()
     evaluate: Evaluation | None = None
     drop_remainder: bool = False

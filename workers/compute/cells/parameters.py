@@ -77,7 +77,7 @@ def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
     for name in program.buffers:
         if name not in known:
             raise ProgramError(Reason.of("refused_buffer_unknown", name=repr(name)))
-    declared = dict(program.buffers)
+    declared = {name: "sum" if callable(kind) else kind for name, kind in program.buffers.items()}
     for _, cell in (pair for part in cells for pair in part.cells_and_names()):
         if not cell.training or getattr(cell, "use_batch_statistics", None) is False:
             continue  # reducing frozen statistics could change them by rounding

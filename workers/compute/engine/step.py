@@ -285,7 +285,9 @@ class Step(PassRunner):
             return
         for name, value in self.model.reduced_buffers.items():
             view = self.model.views[name]
-            view[...] = view + value if self.model.buffers[name] == "sum" else value
+            declared = self.model.program.buffers.get(name)
+            change = declared(value) if callable(declared) else value
+            view[...] = view + change if self.model.buffers[name] == "sum" else change
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.reseed(self.sampling.seed, step, -1)
         began = time.perf_counter()
