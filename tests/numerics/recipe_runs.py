@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,12 +13,16 @@ import numpy as np
 
 from benchmarks.peers.torch_run import FOR_EXPORTS, install_packages
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from tests.numerics.finetune.draws import STEPS, Draw
 from tests.numerics.runs import train
+from tests.numerics.test_resharding import REPLICATED, STAGES, change_layout, wait_steps
+from workers.common.local_spec import read_spec
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.index import locate_tensors
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.verifying import find
+from workers.local import LocalRun
 from workers.recipes.finetune import FOLDER as PROGRAM
 from workers.weights.dtypes import read_array
 from workers.weights.huggingface.folder import encode_folder
@@ -46,9 +51,9 @@ def start_reference() -> Iterator[Callable]:
 def measure_errors(reference: Callable, draw: Draw, folder: Path, tolerance: float, **spec) -> dict[str, float]:
     """Train a draw, and return the relative errors of its losses, gradients, updates and exports by name."""
     reference("write_draw", folder, draw.seed)
-    (folder / "data.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in draw.records))
-    params = draw.params | {"model": str(folder / "model"), "data": str(folder / "data.jsonl")}
-    spec |= draw.spec | {"params": params, "epochs": STEPS, "checkpoint": {"keep_every": 1}}
+    params = draw.params | {"model": str(folder / "model")} | write_data(draw, folder)
+    duration = {"steps": STEPS, "epochs": None} if "sources" in params else {"epochs": STEPS}
+    spec |= draw.spec | duration | {"params": params, "checkpoint": {"keep_every": 1}}
     run = train(PROGRAM, draw.ranks, folder, **spec)
     assert run.result.steps == STEPS, "each step has all records"
     storage = FolderStorage(folder / "storage")
@@ -60,6 +65,15 @@ def measure_errors(reference: Callable, draw: Draw, folder: Path, tolerance: flo
     values = {(record.name, record.step): record.value for record in run.records if record.kind == "metric"}
     metrics = {name: [values[name, step] for step in steps] for name in ("loss", "gradient_norm")}
     return reference("compare_draw", folder, draw.seed, metrics, tolerance)
+
+
+def write_data(draw: Draw, folder: Path) -> dict:
+    """Write a draw's records, and return the params that name them."""
+    if draw.params.get("objective") == "pretrain":
+        np.save(folder / "tokens.npy", np.array(draw.records, np.uint16))
+        return {"sources": {"drawn": str(folder / "tokens.npy")}}
+    (folder / "data.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in draw.records))
+    return {"data": str(folder / "data.jsonl")}
 
 
 def save_state(storage: FolderStorage, checkpoint: Checkpoint, folder: Path) -> None:
@@ -75,3 +89,22 @@ def save_state(storage: FolderStorage, checkpoint: Checkpoint, folder: Path) -> 
     for kind, tensors in kinds.items():
         arrays = {name: read_array(tensor, "float32") for name, tensor in tensors.items()}
         np.savez(folder / f"{kind}-{checkpoint.step}.npz", **arrays)
+
+
+def train_with_disruptions(scratch: Path, spec: dict) -> str:
+    """Change from tensor to pipeline to data parallelism, lose one of the two ranks, and return the hash."""
+    spec = spec | {"layout": {"tensor": 2}, "pace_ms": 60}
+    run = LocalRun(read_spec(PROGRAM) | spec, PROGRAM, 2, scratch, SERVERS)
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        wait_steps(run, 1)
+        change_layout(run, STAGES)
+        change_layout(run, REPLICATED)
+        os.kill(run.ranks[0].report.pid, signal.SIGKILL)
+        assert run.wait_all(("parked", "finished"), 3, [1]) == "parked"
+        run.send_plan(4, [1])
+        run.wait_all(("finished",), 4, [1])
+    finally:
+        run.end()
+    return run.ranks[1].report.result.weights_sha256

@@ -6,25 +6,20 @@ A test's id is the seed of its draw. To replay draw 123:
 """
 
 import json
-import os
 import shutil
-import signal
 
 import numpy as np
 import pytest
 
-from tests.fork_servers import SERVERS
+from tests.numerics.finetune import deepseek
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
 from tests.numerics.forked import run_module
-from tests.numerics.recipe_runs import measure_errors, start_reference
+from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.runs import train
 from tests.numerics.test_export import slow
 from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
-from tests.numerics.test_resharding import REPLICATED, STAGES, change_layout, wait_steps
 from tests.repeats import LOCAL
 from tests.sampling import draw_seeds, session_seed
-from workers.common.local_spec import read_spec
-from workers.local import LocalRun
 
 pytestmark = pytest.mark.mindspore
 MODELS = sorted(file.parent.name for file in FIXTURES.glob("*/config.json"))
@@ -97,25 +92,6 @@ def compute_hash(scratch, model, params, ranks=1, **spec):
     return train(PROGRAM, ranks, scratch, **describe_family_job(model, params, **spec)).result.weights_sha256
 
 
-def train_with_disruptions(scratch, model, params, **spec):
-    """Change from tensor to pipeline to data parallelism, lose one of the two ranks, and return the hash."""
-    spec = describe_family_job(model, params, layout={"tensor": 2}, pace_ms=60, **spec)
-    run = LocalRun(read_spec(PROGRAM) | spec, PROGRAM, 2, scratch, SERVERS)
-    try:
-        run.wait_all(("ready",))
-        run.send_plan(1)
-        wait_steps(run, 1)
-        change_layout(run, STAGES)
-        change_layout(run, REPLICATED)
-        os.kill(run.ranks[0].report.pid, signal.SIGKILL)
-        assert run.wait_all(("parked", "finished"), 3, [1]) == "parked"
-        run.send_plan(4, [1])
-        run.wait_all(("finished",), 4, [1])
-    finally:
-        run.end()
-    return run.ranks[1].report.result.weights_sha256
-
-
 @pytest.mark.parametrize(
     ("model", "params", "execution"),
     [
@@ -123,6 +99,9 @@ def train_with_disruptions(scratch, model, params, **spec):
         pytest.param("qwen3_5_moe", LORA, "eager", marks=LOCAL),
         pytest.param("qwen3_moe", {"parts": 3}, "blocks", marks=LOCAL),  # more partitions than key-value heads
         slow("gemma3_text", LORA, "blocks"),
+        slow("glm4", LORA, "blocks"),
+        slow("glm4_moe", {"bias_update_rate": 0.02}, "blocks"),
+        slow("glm4_moe_lite", LORA, "blocks"),
         slow("mistral", {}, "blocks"),
         slow("mistral", LORA, "blocks"),
         slow("qwen2-sliding", LORA, "blocks"),
@@ -134,7 +113,17 @@ def train_with_disruptions(scratch, model, params, **spec):
 )
 def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path, model, params, execution):
     single = compute_hash(tmp_path / "single", model, params := {"parts": 2} | params, execution=execution)
-    assert train_with_disruptions(tmp_path / "disrupted", model, params, execution=execution) == single
+    assert (
+        train_with_disruptions(tmp_path / "disrupted", describe_family_job(model, params, execution=execution))
+        == single
+    )
+
+
+@LOCAL
+def test_a_changing_bias_and_multi_token_prediction_keep_the_hash(tmp_path):
+    job = deepseek.describe_job(tmp_path, execution="eager")
+    single = train(PROGRAM, 1, tmp_path / "single", **job).result.weights_sha256
+    assert train_with_disruptions(tmp_path / "disrupted", job) == single
 
 
 @pytest.mark.endurance

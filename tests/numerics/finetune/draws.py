@@ -12,17 +12,27 @@ ARCHITECTURES = {
     "qwen3_moe": "Qwen3MoeForCausalLM",
     "qwen3_5_text": "Qwen3_5ForCausalLM",
     "qwen3_5_moe_text": "Qwen3_5MoeForCausalLM",
+    "deepseek_v3": "DeepseekV3ForCausalLM",
+    "glm4": "Glm4ForCausalLM",
+    "glm4_moe": "Glm4MoeForCausalLM",
+    "glm4_moe_lite": "Glm4MoeLiteForCausalLM",
 }
+LATENT = ("deepseek_v3", "glm4_moe_lite")
+BIASED_ROUTING = (*LATENT, "glm4_moe")
+END_TOKEN = 2
 STEPS = 2
 """The gradient of LoRA's factor A is zero in the first step."""
 SIZE_POOLS = ([8], [16], [8, 16], [4, 8, 16, 32], [6, 12, 24])
 """A model's sizes come from one pool, so that unrelated dimensions often coincide."""
 TEXT_VOCABULARY = 264
-"""Preference pairs are text, so their vocabulary must hold the byte-level tokenizer."""
+"""For preference pairs and pretraining, the vocabulary must hold the byte-level tokenizer."""
 TEMPLATE_TOKENS = 21
 MAX_PROMPT = 8
 LORA_TARGETS = (["all-linear"], ["all-linear"], ["q_proj", "k_proj", "down_proj"], ["gate_proj", "up_proj"])
+LATENT_TARGETS = (["all-linear"], ["all-linear"], ["q_proj", "v_proj"], ["kv_a_proj_with_mqa", "o_proj", "down_proj"])
+FUSED_TARGETS = (["all-linear"], ["gate_up_proj", "k_proj"])
 COVERED = {"compiled", "lora", "full", "several ranks", "blockwise", "packing", "experts", "linear attention"}
+COVERED |= {"latent attention", "multi-token prediction"}
 """What the draws of every CI run have between them."""
 MAX_COST = 30
 """The limit of `estimate_cost` for the draws of one CI run."""
@@ -49,6 +59,7 @@ class Draw:
     params: dict
     spec: dict
     records: list
+    """For pretraining, the tokens."""
 
     @property
     def ranks(self) -> int:
@@ -67,13 +78,20 @@ def make_draw(seed: int) -> Draw:
     if "sliding_window" in config:
         config["sliding_window"] = rng.choice([2, 3, 5, length // 2, length - 1, length, 128])
     params = draw_params(rng, config, length, is_dpo)
+    if family in BIASED_ROUTING:
+        params = draw_bias_and_prediction(rng, config, params)
     spec = draw_spec(rng, config, params)
     if "num_experts" in config:
         # The load-balancing loss depends on the records in a micro-batch, which the reference must know.
         has_one_record = spec["shard_batch"] == 1 and not params.get("pack")
         config["router_aux_loss_coef"] = 0.5 if spec["shards"] == 1 or has_one_record else 0.0
     batch = spec["shards"] * spec["shard_batch"]
-    records = draw_pairs(rng, batch, length) if is_dpo else draw_documents(rng, config["vocab_size"], params, batch)
+    if params.get("objective") == "pretrain":
+        config["pad_token_id"] = None  # pretraining has no padding, whose embedding transformers would not train
+        config["vocab_size"] = max(config["vocab_size"], TEXT_VOCABULARY)
+        records = draw_tokens(rng, config["vocab_size"], batch * length + 1)
+    else:
+        records = draw_pairs(rng, batch, length) if is_dpo else draw_documents(rng, config["vocab_size"], params, batch)
     dtype = rng.choice(["float32", "bfloat16", "bfloat16", "float16"])
     has_vision = family.startswith("qwen3_5") and rng.random() < 0.5
     files = Files(dtype, rng.random() < 0.3, rng.random() < 0.6, has_vision)
@@ -112,7 +130,15 @@ def draw_config(rng: random.Random, family: str) -> dict:
         config["mlp_bias"] = rng.random() < 0.5
     if family.startswith("qwen3_5"):
         config |= draw_delta_net(rng, config, sizes)
-    if "moe" in family:
+    if family in LATENT:
+        config |= draw_latent_attention(rng, config, sizes)
+    elif family.startswith("glm4"):
+        config["partial_rotary_factor"] = draw_rotary_share(rng, config)
+    if family == "glm4_moe":
+        config["use_qk_norm"] = rng.random() < 0.5
+    if family in BIASED_ROUTING:
+        config |= draw_grouped_experts(rng, config, sizes)
+    elif "moe" in family:
         config |= draw_experts(rng, config, sizes)
     return config | draw_windows(rng, config)
 
@@ -165,23 +191,78 @@ def draw_delta_net(rng: random.Random, config: dict, sizes: list[int]) -> dict:
         "linear_key_head_dim": rng.choice(sizes),
         "linear_value_head_dim": rng.choice(sizes),
         "linear_conv_kernel_dim": rng.choice([1, 2, 4, 4]),
-        "partial_rotary_factor": rng.choice([each for each in (0.25, 0.5, 1.0) if config["head_dim"] * each % 2 == 0]),
+        "partial_rotary_factor": draw_rotary_share(rng, config),
     }
+
+
+def draw_rotary_share(rng: random.Random, config: dict) -> float:
+    return rng.choice([each for each in (0.25, 0.5, 1.0) if config["head_dim"] * each % 2 == 0])
+
+
+def draw_latent_attention(rng: random.Random, config: dict, sizes: list[int]) -> dict:
+    """Return the fields of MLA. Its values may be smaller than the keys, as large, or larger."""
+    rotary = config["head_dim"]
+    plain = rng.choice([*sizes, 5])
+    return {
+        "num_key_value_heads": config["num_attention_heads"],
+        "q_lora_rank": rng.choice([None, None, *sizes, 7]),
+        "kv_lora_rank": rng.choice([*sizes, 9]),
+        "qk_rope_head_dim": rotary,
+        "qk_nope_head_dim": plain,
+        "v_head_dim": rng.choice([plain, plain, rotary + plain, rotary + plain + 2]),
+        "rope_interleave": rng.random() < 0.7,
+    }
+
+
+def draw_grouped_experts(rng: random.Random, config: dict, sizes: list[int]) -> dict:
+    count, groups, top_groups = rng.choice([(2, 1, 1), (5, 1, 1), (4, 2, 1), (8, 4, 2), (9, 3, 2), (12, 3, 1)])
+    layers = config["num_hidden_layers"]
+    fields = {"n_routed_experts": count, "n_group": groups, "topk_group": top_groups}
+    fields["num_experts_per_tok"] = rng.choice([1, 2, 2, top_groups * count // groups])
+    fields |= {"moe_intermediate_size": rng.choice(sizes), "n_shared_experts": rng.choice([1, 2])}
+    fields |= {"routed_scaling_factor": rng.choice([1.0, 2.5]), "norm_topk_prob": rng.random() < 0.7}
+    fields["num_nextn_predict_layers"] = rng.choice([0, 1, 1, 2])
+    if config["model_type"] != "glm4_moe_lite":
+        return fields | {"first_k_dense_replace": rng.randrange(layers)}
+    return fields | {"mlp_layer_types": ["sparse", *rng.choices(["dense", "sparse"], k=layers - 1)]}
+
+
+def draw_bias_and_prediction(rng: random.Random, config: dict, params: dict) -> dict:
+    """Return the params with an update of the routers' bias, or for pretraining with multi-token prediction."""
+    if "lora" in params:
+        return params
+    if "objective" in params or rng.random() < 0.3:
+        return params | {"bias_update_rate": rng.choice([0, 0.05])}
+    shared = {name: value for name, value in params.items() if name not in ("pack", "validation")}
+    options = {"objective": "pretrain", "validation_samples": 0, "end_token": END_TOKEN, "check_tokens": False}
+    options |= {"bias_update_rate": 0.05, "mask_documents": rng.random() < 0.7, "adam_beta2": 0.999}
+    return shared | options | ({"mtp_loss_weight": 0.3} if config["num_nextn_predict_layers"] else {})
+
+
+def draw_tokens(rng: random.Random, vocab_size: int, count: int) -> list[int]:
+    """Return a corpus with short documents, some of one token."""
+    return [END_TOKEN if rng.random() < 0.1 else rng.randrange(vocab_size) for _ in range(count)]
 
 
 def draw_params(rng: random.Random, config: dict, length: int, is_dpo: bool) -> dict:
     params = {"length": length, "validation": 0, "warmup": 0, "schedule": "constant", "learning_rate": 0.02}
     params |= {"clip_norm": rng.choice([0, 0.05]), "weight_decay": rng.choice([0, 0.3])}
     params["blockwise_above"] = rng.choice([768, length, length - 1])
-    params["parts"] = min(rng.choice([1, 1, 2, 3]), config.get("num_experts", config["num_key_value_heads"]))
+    params["parts"] = min(rng.choice([1, 1, 2, 3]), count_experts(config) or config["num_key_value_heads"])
     params |= {"objective": "dpo", "dpo_beta": 0.02} if is_dpo else {"pack": rng.choice([True, True, False, None])}
     can_freeze = config["num_hidden_layers"] > 1 and "layer_types" not in config
     if can_freeze and rng.random() < 0.2:
         params["frozen_layers"] = 1
     if rng.random() < 0.5:
         params |= {"lora": rng.choice([1, config["head_dim"], config["hidden_size"]]), "lora_alpha": 6.0}
-        params |= {"lora_targets": rng.choice(LORA_TARGETS), "lora_head": rng.random() < 0.3}
+        targets = {"glm4": FUSED_TARGETS, **dict.fromkeys(LATENT, LATENT_TARGETS)}
+        params["lora_targets"] = rng.choice(targets.get(config["model_type"], LORA_TARGETS))
+        params["lora_head"] = rng.random() < 0.3
     return params
+
+
+def count_experts(config: dict) -> int:
+    return config.get("num_experts") or config.get("n_routed_experts", 0)
 
 
 def draw_spec(rng: random.Random, config: dict, params: dict) -> dict:
@@ -244,6 +325,8 @@ def list_features(draw: Draw) -> set[str]:
         "blockwise": is_blockwise,
         "packing": params.get("pack"),
         "experts": "num_experts" in draw.config,
+        "latent attention": "kv_lora_rank" in draw.config,
+        "multi-token prediction": "mtp_loss_weight" in params,
         "linear attention": "layer_types" in draw.config,
     }
     return {name for name, value in is_present.items() if value}

@@ -17,7 +17,15 @@ from peft import PeftModel
 from transformers import logging
 
 from tests.numerics.finetune.draws import STEPS, Draw, make_draw
-from tests.numerics.finetune.reference_model import ReferenceModel, Tensors, load_model, view_tensor, write_model
+from tests.numerics.finetune.reference_model import (
+    BIAS,
+    ReferenceModel,
+    Tensors,
+    load_model,
+    read_prediction_weights,
+    view_tensor,
+    write_model,
+)
 
 BETAS = float(np.float32(0.9)), float(np.float32(0.999))
 EPSILON = 1e-8
@@ -53,7 +61,7 @@ def list_trained(params: dict, names: list[str]) -> set[str]:
     frozen = {name for name in names for index in range(params.get("frozen_layers", 0)) if f".layers.{index}." in name}
     if "lora" in params:
         return {name for name in names if ".lora_" in name} - frozen | (head if params["lora_head"] else set())
-    return set(names) - frozen - (embedding | head if frozen else set())
+    return {name for name in names if not name.endswith(BIAS)} - frozen - (embedding | head if frozen else set())
 
 
 class Comparison:
@@ -61,6 +69,7 @@ class Comparison:
 
     def __init__(self, folder: Path, draw: Draw, tolerance: float) -> None:
         self._folder = folder
+        self._draw = draw
         self._params = draw.params
         self._tolerance = tolerance
         self._reference = ReferenceModel(folder / "model", draw)
@@ -79,12 +88,26 @@ class Comparison:
             found |= {name: (x.double() - BETAS[0] * earlier[name]) / (1 - BETAS[0]) for name, x in means.items()}
             for name, error in self._compare_gradients(before, found):
                 yield f"step {step}: {name if name in metrics else f'gradient of {name}'}", error
+            before = self._balance_experts(before)
             for name, values in weights.items():
                 moments = (means[name], squares[name]) if name in means else None
                 yield f"step {step}: update of {name}", self._compare_update(before[name], values, moments, step)
             before = weights
             earlier = {name: values.double() for name, values in means.items()}
         yield from self._compare_exports(before)
+
+    def _balance_experts(self, weights: Tensors) -> Tensors:
+        """Return the weights with each router's bias updated as in Megatron-LM, from the choices of transformers."""
+        if not (rate := self._params.get("bias_update_rate")):
+            return weights
+        self._reference.differentiate(weights, self._initial)
+        frozen = tuple(f"model.layers.{index}." for index in range(self._params.get("frozen_layers", 0)))
+        updated = dict(weights)
+        for name, counter in self._reference.counts.items():
+            counts = torch.tensor([counter[expert] for expert in range(len(weights[name]))]).double()
+            if not name.startswith(frozen):
+                updated[name] = weights[name] + (counts.mean() - counts).sign().float() * rate
+        return updated
 
     def _read_initial(self, name: str, after_first_step: torch.Tensor) -> torch.Tensor:
         if ".lora_B." in name:
@@ -137,6 +160,9 @@ class Comparison:
         self._reference.load_weights(model, weights)
         ids = torch.randint(model.config.get_text_config().vocab_size, (1, 24))
         expected = model(ids, use_cache=False).logits
+        exported = read_prediction_weights(self._folder / "hf", self._draw)
+        for name, initial in read_prediction_weights(self._folder / "model", self._draw).items():
+            yield f"exported {name}", measure_error(exported[name], weights.get(name, initial))
         exports = {"hf": load_model(self._folder / "hf")}
         if "lora" in self._params:
             exports["peft"] = PeftModel.from_pretrained(load_model(self._folder / "model"), self._folder / "peft")

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .models import FAMILIES, merge_config, read_config
-from .models.config import Config
+from .models.config import PREDICTION_LAYERS, Config
 from .models.family import Family
 from .objectives.objective import Model
 from .options import require, require_integer
@@ -67,7 +67,7 @@ def describe_new_model(
     overrides = {name: values[name] for name in params.config if name in values} if given else {}
     family, config = read_config(values, replace(params, config=overrides))
     _check_loadable(family, config)
-    return family, config, values | _list_derived_fields(values, config)
+    return family, config, values | _list_derived_fields(values, family, config)
 
 
 def _check_loadable(family: Family, config: Config) -> None:
@@ -91,9 +91,11 @@ def _select_special_tokens(values: Mapping[str, Any], params: Params, vocabulary
     return tokens | {"pad_token_id": (params.config if params.model else values).get("pad_token_id")}
 
 
-def _list_derived_fields(values: Mapping[str, Any], config: Config) -> dict[str, Any]:
+def _list_derived_fields(values: Mapping[str, Any], family: Family, config: Config) -> dict[str, Any]:
     """Return the fields that transformers would otherwise derive differently, or refuse."""
-    fields = {name: getattr(config, name) for name in ("num_key_value_heads", "head_dim", "tie_word_embeddings")}
+    fields = {name: config.values[name] for name in ("num_key_value_heads", "head_dim", "tie_word_embeddings")}
+    if family.has_prediction_layers:
+        fields[PREDICTION_LAYERS] = config.prediction_layers
     if kinds := values.get("layer_types"):
         count = config.num_hidden_layers
         fields["layer_types"] = kinds[:count] if len(kinds) >= count else None

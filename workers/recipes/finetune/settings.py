@@ -28,7 +28,12 @@ if TYPE_CHECKING:
 ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
 MLP = ("gate_proj", "up_proj", "down_proj")
 DELTA_NET = ("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj")
-PROJECTIONS = (*ATTENTION, *MLP, *DELTA_NET, "shared_expert_gate")
+FUSED_MLP = ("gate_up_proj", "down_proj")
+LATENT_ATTENTION = ("q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "kv_b_proj")
+PROJECTIONS = (*ATTENTION, *MLP, *DELTA_NET, "shared_expert_gate", *LATENT_ATTENTION, "gate_up_proj")
+BIAS_UPDATE_RATE = 1e-3
+MTP_LOSS_WEIGHT = 0.1
+"""These two are the defaults of Megatron-LM."""
 LEARNING_RATE = 2e-5
 LORA_LEARNING_RATE = 1e-3
 SCRATCH_LEARNING_RATE = 3e-4
@@ -206,7 +211,12 @@ class Params:
         Option(
             "Model",
             ("LoRA targets", "LoRA 目标层"),
-            ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
+            (
+                "comma-separated projections, or all-linear; with latent attention, the default means q_b_proj "
+                "(or q_proj) and kv_b_proj",
+                "以英文逗号分隔的投影层名称，或 all-linear；对于潜在注意力（MLA），"
+                "默认值指 q_b_proj（或 q_proj）和 kv_b_proj",
+            ),
             choices=(*PROJECTIONS, "all-linear"),
             is_fixed=True,
         ),
@@ -609,6 +619,38 @@ class Params:
             commands=[PRETRAIN],
         ),
     ] = 0.0
+    bias_update_rate: Annotated[
+        float | None,
+        Option(
+            "Training",
+            ("Router bias update rate", "路由偏置更新步长"),
+            (
+                "change per step of the bias that balances the experts of DeepSeek and GLM; frozen by default",
+                "DeepSeek 和 GLM 用于均衡专家负载的偏置每步的变化量，默认冻结",
+            ),
+            is_fixed=True,
+            in_pretraining={
+                "help": (
+                    "change per step of the bias that balances the experts of DeepSeek and GLM; 0.001 by default, "
+                    "and 0 with LoRA",
+                    "DeepSeek 和 GLM 用于均衡专家负载的偏置每步的变化量，默认为 0.001，使用 LoRA 时为 0",
+                )
+            },
+        ),
+    ] = None
+    mtp_loss_weight: Annotated[
+        float | None,
+        Option(
+            "Training",
+            ("Multi-token prediction weight", "多 token 预测权重"),
+            (
+                "coefficient of the loss of the num_nextn_predict_layers in config.json; 0.1 by default; 0 omits them",
+                "config.json 中 num_nextn_predict_layers 各层的损失系数，默认为 0.1，0 表示不训练这些层",
+            ),
+            is_fixed=True,
+            commands=[PRETRAIN],
+        ),
+    ] = None
     blockwise_above: Annotated[
         int,
         Option(

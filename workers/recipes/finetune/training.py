@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
+from .models.config import PREDICTION_LAYERS, select_prediction_weight
 from .models.decoding import ascend, host
 from .models.family import Family
 from .models.flops import count_flops_per_token
 from .models.load_balancing import add_load_balancing
 from .models.long_context import reduce_activations
 from .models.operators import IS_CPU
+from .models.prediction import PredictionLoss
 from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
@@ -117,6 +119,7 @@ def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:
     if params.is_pretrained:
         family, config = read_config(given, params)
         root = Scope(ctx, config, params, base.list_tensors(), getattr(base, "extension", None))
+        require_prediction_weights(root)
         export = {"base": base, "config": expand_overrides(given, params), "stop_tokens": vocabulary.end_tokens}
     else:
         family, config, values = pretraining.describe_new_model(given, params, vocabulary)
@@ -125,7 +128,18 @@ def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:
     if vocab_size is None:  # a source without a manifest had no limit for its tokens
         sources = pretraining.open_sources(ctx, params, config.vocab_size)
     training = pretraining.create_training(ctx, params, sources, create_model(family, root))
+    if config.prediction_layers:
+        training["loss"] = PredictionLoss(ctx, training["loss"], select_prediction_weight(params))
     return Setup(root, training | {"flops_per_token": count_flops_per_token(config, params)}, export)
+
+
+def require_prediction_weights(root: Scope) -> None:
+    """Raise ValueError if config.json names prediction layers that the files lack, as after `save_pretrained`."""
+    count = root.config.prediction_layers
+    last = root.config.num_hidden_layers + count - 1
+    is_stored = not count or f"{root.trunk}.layers.{last}.eh_proj.weight" in root.stored
+    expected = f"0, because the model's files lack the layers that {PREDICTION_LAYERS} in config.json names"
+    require(is_stored, "params.mtp_loss_weight", root.params.mtp_loss_weight, expected)
 
 
 def declare_export(ctx: "Context", params: Params, setup: Setup) -> Any:

@@ -19,6 +19,10 @@ MODULES = (
     "qwen3_5_moe",
     "mistral",
     "gemma3",
+    "deepseek_v3",
+    "glm4",
+    "glm4_moe",
+    "glm4_moe_lite",
 )
 """The modules of this package that define a `FAMILY`."""
 FAMILIES: dict[str, Family] = {

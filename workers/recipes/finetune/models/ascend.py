@@ -4,7 +4,7 @@ Heads keep the shape (samples, length, heads, head size), which the fused kernel
 """
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,7 +12,7 @@ from mindspore import Tensor, get_current_device, nn
 
 from .config import Config
 from .layers import Normalize, RotaryTables
-from .operators import cast
+from .operators import cast, matmul
 
 if TYPE_CHECKING:
     from muster import Context
@@ -80,6 +80,21 @@ class FusedRotary(nn.Cell):  # type: ignore[misc]
 
     def construct(self, x: Tensor, length: int) -> Tensor:
         return self.rotate(x.reshape(-1, length, x.shape[1] // self.size, self.size), *self.tables[length])
+
+
+def separate_pairs(ctx: "Context", config: Config, rotate: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return a `rotary` operator for interleaved pairs, which it first moves to the two halves.
+
+    That changes no product of a query and a key. A product with a permutation matrix is exact, and one kernel.
+    """
+    size = config.head_dim
+    order = [*range(0, config.rotary_dim, 2), *range(1, config.rotary_dim, 2), *range(config.rotary_dim, size)]
+    permutation = cast(Tensor(np.eye(size, dtype=np.float32)[:, order].copy()).to("Ascend"), ctx.compute_dtype)
+
+    def reorder_and_rotate(x: Tensor, *angles: Tensor) -> Tensor:
+        return rotate(matmul(x.reshape(-1, size), permutation).reshape(x.shape), *angles)
+
+    return reorder_and_rotate
 
 
 class DocumentAttention(nn.Cell):  # type: ignore[misc]

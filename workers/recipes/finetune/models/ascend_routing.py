@@ -8,6 +8,7 @@ from typing import Any
 
 from mindspore import Tensor, float32, int64, mint, nn, ops
 
+from .config import SigmoidRouting
 from .operators import cast
 
 
@@ -20,9 +21,34 @@ class TopChoices(nn.Cell):  # type: ignore[misc]
         self.select = SelectColumns()
 
     def construct(self, probabilities: Tensor) -> tuple[Tensor, Tensor]:
-        ranking = mint.sort(ops.stop_gradient(probabilities), dim=1, descending=True, stable=True)[1]
-        choices = ranking[:, : self.top_k].contiguous()
+        choices = find_highest(ops.stop_gradient(probabilities), self.top_k)
         return self.select(probabilities, choices), choices
+
+
+class BiasedChoices(nn.Cell):  # type: ignore[misc]
+    """See `select_in_groups` in sigmoid_routing.py."""
+
+    def __init__(self, top_k: int, routing: SigmoidRouting) -> None:
+        super().__init__()
+        self.top_k = top_k
+        self.groups = routing.groups
+        self.top_groups = routing.top_groups
+        self.select = SelectColumns()
+
+    def construct(self, scores: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
+        biased = ops.stop_gradient(scores + bias)
+        if self.top_groups < self.groups:
+            grouped = biased.reshape(len(biased), self.groups, -1)
+            best = find_highest(mint.sum(mint.topk(grouped, 2, 2)[0], 2), self.top_groups)
+            is_best = mint.sum(encode_one_hot(best, self.groups), 1)
+            biased = (grouped + mint.log(is_best).unsqueeze(2)).reshape(biased.shape)  # `masked_fill` would upload -inf
+        choices = find_highest(biased, self.top_k)
+        return self.select(scores, choices), choices
+
+
+def find_highest(x: Tensor, count: int) -> Tensor:
+    """Return the columns of the `count` highest values in each row. Ties go to the lower number."""
+    return mint.sort(x, dim=1, descending=True, stable=True)[1][:, :count].contiguous()
 
 
 class SelectColumns(nn.Cell):  # type: ignore[misc]
@@ -42,11 +68,21 @@ def encode_one_hot(numbers: Tensor, count: int) -> Tensor:
 
 def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
     """See `measure_load` in experts.py."""
-    following = mint.nn.functional.pad(positions, (0, 1))[:, 1:]
-    is_token = cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
+    is_token = mark_tokens(positions)
     shares = is_token / mint.clamp(is_token.sum(), min=1.0)
     is_chosen = mint.sum(encode_one_hot(choices, probabilities.shape[1]), 1)
     return mint.sum(mint.stack((is_chosen, probabilities)) * shares, 1)
+
+
+def mark_tokens(positions: Tensor) -> Tensor:
+    """Return a column with 1 for each token, and 0 for padding."""
+    following = mint.nn.functional.pad(positions, (0, 1))[:, 1:]
+    return cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
+
+
+def count_choices(choices: Tensor, positions: Tensor, count: int) -> Tensor:
+    """Return the number of tokens that chose each of `count` experts."""
+    return mint.sum(mint.sum(encode_one_hot(choices, count), 1) * mark_tokens(positions), 0)
 
 
 def sort_choices(choices: Tensor, first: int, count: int) -> tuple[Tensor, Tensor, Tensor]:

@@ -1,10 +1,11 @@
 """A config.json of transformers 4 or 5 in one spelling, and the attention window of each of its layers."""
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from ..options import require, require_choice, require_integer
+from ..settings import BIAS_UPDATE_RATE, MTP_LOSS_WEIGHT, Params
 
 # The values in `layer_types`.
 FULL = "full_attention"
@@ -12,8 +13,19 @@ SLIDING = "sliding_attention"
 LINEAR = "linear_attention"
 LAYER_SELECTORS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """Fields that select the sliding-window layers unless config.json has `layer_types`."""
+PREDICTION_LAYERS = "num_nextn_predict_layers"
 Window = tuple[Any, Container[int]]
 """The size of the sliding window or None, and the layers that use it unless config.json has `layer_types`."""
+
+
+@dataclass(frozen=True)
+class SigmoidRouting:
+    """A router with sigmoid scores and a bias, which chooses experts from `top_groups` of `groups`."""
+
+    groups: int
+    top_groups: int
+    scale: float
+    """The factor of the routed experts' outputs."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +42,32 @@ class ExpertsConfig:
     """The coefficient of the load-balancing loss."""
     shared_width: int = 0
     """The width of a further expert that gets every token."""
+    routing: SigmoidRouting | None = None
+    """Without it, the scores are a softmax, and the shared expert has a gate."""
+
+
+@dataclass(frozen=True)
+class LatentConfig:
+    """The latent attention that replaces grouped-query attention."""
+
+    query_rank: int | None
+    """The size of the queries' latent vector, if they have one."""
+    key_value_rank: int
+    rotary_dim: int
+    plain_dim: int
+    """The dimensions of a query or key that RoPE does not rotate."""
+    value_dim: int
+    attention_scale: float
+
+    @property
+    def key_dim(self) -> int:
+        """The size of a query or key."""
+        return self.rotary_dim + self.plain_dim
+
+    @property
+    def head_dim(self) -> int:
+        """The size to which queries, keys and values are padded."""
+        return max(self.key_dim, self.value_dim)
 
 
 @dataclass(frozen=True)
@@ -72,13 +110,40 @@ class Config:
     activation: str
     qk_norm: bool
     post_norms: bool
+    norm_names: tuple[str, str, str]
+    fuses_gate_up: bool
+    interleaves_rope: bool
     zero_centered_norms: bool
     scales_embeddings: bool
     gates_attention: bool
     experts: ExpertsConfig | None
     delta_net: DeltaNetConfig | None
+    latent: LatentConfig | None
+    prediction_layers: int
+    """The number of layers for multi-token prediction that the job trains. They follow the others."""
     values: Mapping[str, Any]
     """All fields, including those that only one family has."""
+
+
+def select_lora_targets(config: Config, params: Params) -> Sequence[str]:
+    """Return the projections that get an adapter. The default is those that give the queries and the values."""
+    if config.latent and params.lora_targets == Params.lora_targets:
+        return "q_proj" if config.latent.query_rank is None else "q_b_proj", "kv_b_proj"
+    return params.lora_targets
+
+
+def select_bias_update_rate(params: Params) -> float:
+    """Return the step of a sigmoid router's bias. By default, only pretraining without LoRA changes it."""
+    if params.bias_update_rate is None:
+        return BIAS_UPDATE_RATE if params.is_pretraining and not params.uses_lora else 0.0
+    return params.bias_update_rate
+
+
+def select_prediction_weight(params: Params) -> float:
+    """Return the coefficient of multi-token prediction, which only pretraining without LoRA has."""
+    if params.mtp_loss_weight is None:
+        return MTP_LOSS_WEIGHT if params.is_pretraining and not params.uses_lora else 0.0
+    return params.mtp_loss_weight
 
 
 def list_windows(config: Mapping[str, Any], overrides: Mapping[str, Any], window: Window) -> tuple[int | None, ...]:

@@ -9,6 +9,7 @@ from ..settings import is_long_context
 from . import ascend
 from .delta_net import create_delta_net
 from .experts import MixtureOfExperts
+from .latent_attention import LatentAttention
 from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables, get_length
 from .linear import Shared
 from .operators import SwapAxes, create_mask
@@ -29,7 +30,8 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         self.embed_tokens = root.ctx.VocabEmbedding(table, config.pad_token_id if self.has_padding else None)
         self.windows = config.windows
         self.scales_embeddings = config.scales_embeddings
-        self.layers = nn.CellList([create_layer(root, index, tables[each]) for index, each in enumerate(self.windows)])
+        layers = [create_layer(root, index, window, tables[window]) for index, window in enumerate(self.windows)]
+        self.layers = nn.CellList(layers)
         self.norm = root.create_norm(f"{root.trunk}.norm")
         self.is_blockwise = is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
@@ -37,6 +39,10 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         if self.is_ascend:  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
             for layer in (*self.layers, self.norm):
                 root.ctx.eager(layer)
+
+    def list_blocks(self) -> list[nn.Cell]:
+        """Return the cells that follow the embedding."""
+        return [*self.layers, self.norm]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
         """Each layer with experts appends its load to `loads`."""
@@ -48,12 +54,16 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         masks = dict.fromkeys(self.windows, documents) if documents else self.create_masks(positions)
         for index, layer in enumerate(self.layers):
             mask = positions if index in self.linear_layers else masks[self.windows[index]]
-            if loads is not None and isinstance(layer, SparseLayer):
-                x, load = layer(x, mask, self.mark_tokens(positions))
-                loads.append(load)
-            else:
-                x = layer(x, mask)
+            x = self.run_layer(layer, x, mask, positions, loads)
         return self.norm(x)
+
+    def run_layer(self, layer: nn.Cell, x: Tensor, mask: Any, positions: Tensor, loads: list[Tensor] | None) -> Tensor:
+        """Return a layer's output, and append the load of its experts."""
+        if loads is None or not isinstance(layer, SparseLayer):
+            return layer(x, mask)
+        x, load = layer(x, mask, self.mark_tokens(positions))
+        loads.append(load)
+        return x
 
     def mark_tokens(self, positions: Tensor) -> Tensor:
         """Return the positions from which the experts' load tells tokens from padding."""
@@ -69,8 +79,10 @@ class Decoder(nn.Cell):  # type: ignore[misc]
 
 def create_tables(root: Scope, rope: Mapping[str, Any], length: int) -> list[Tensor]:
     """Return the tables of RoPE for one length."""
-    tables = create_rotary_tables(rope, root.config.rotary_dim, length, root.config.head_dim)
-    return ascend.convert_tables(root.ctx, root.config, tables) if root.is_ascend else tables
+    config = root.config
+    is_interleaved = config.interleaves_rope and not root.is_ascend  # `FusedRotary` reorders the dimensions instead
+    tables = create_rotary_tables(rope, config.rotary_dim, length, config.head_dim, is_interleaved)
+    return ascend.convert_tables(root.ctx, config, tables) if root.is_ascend else tables
 
 
 def limit_context(positions: Tensor, window: int | None) -> Tensor:
@@ -87,7 +99,7 @@ class DecoderLayer(nn.Cell):  # type: ignore[misc]
         gain = scope.residual_scale if is_last else 1.0
         self.input_layernorm = scope.create_norm("input_layernorm", feeds_matmuls=True)
         self.self_attn = attention
-        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm", not is_last, gain)
+        self.post_attention_layernorm = scope.create_norm(scope.config.norm_names[0], not is_last, gain)
         self.mlp = mlp
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
@@ -100,8 +112,9 @@ class PostNormLayer(DecoderLayer):
 
     def __init__(self, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
         super().__init__(scope, attention, mlp)
-        self.pre_feedforward_layernorm = scope.create_norm("pre_feedforward_layernorm", feeds_matmuls=True)
-        self.post_feedforward_layernorm = scope.create_norm("post_feedforward_layernorm", gain=scope.residual_scale)
+        _, before, after = scope.config.norm_names
+        self.pre_feedforward_layernorm = scope.create_norm(before, feeds_matmuls=True)
+        self.post_feedforward_layernorm = scope.create_norm(after, gain=scope.residual_scale)
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
         x = x + self.post_attention_layernorm(self.self_attn(self.input_layernorm(x), mask))
@@ -131,14 +144,19 @@ class GatedAttention(Attention):
         return self.o_proj((heads * ops.sigmoid(gates)).reshape(x.shape[0], -1), shared)
 
 
-def create_layer(root: Scope, index: int, rotary_tables: RotaryTables) -> DecoderLayer:
+def create_layer(root: Scope, index: int, window: int | None, rotary_tables: RotaryTables) -> DecoderLayer:
     """Return layer number `index`."""
     config = root.config
     scope = root.enter(f"{root.trunk}.layers.{index}", index < root.params.frozen_layers)
     if config.delta_net and index in config.delta_net.layers:
         attention = create_delta_net(scope.enter("linear_attn"), config.delta_net)
+    elif config.latent:
+        operators = [
+            create_head_operators(scope, rotary_tables, window) for _ in scope.split(config.num_attention_heads)
+        ]
+        attention = LatentAttention(scope.enter("self_attn"), config.latent, operators)
     else:
-        attention = create_attention(scope.enter("self_attn"), rotary_tables, config.windows[index])
+        attention = create_attention(scope.enter("self_attn"), rotary_tables, window)
     if config.experts and index in config.experts.layers:
         return SparseLayer(scope, attention, MixtureOfExperts(scope.enter("mlp"), config.experts))
     mlp = create_mlp(scope.enter("mlp"), config.intermediate_size)
@@ -178,6 +196,8 @@ def create_head_operators(scope: Scope, rotary_tables: RotaryTables, window: int
     config = scope.config
     if scope.is_ascend:
         rotary = ascend.FusedRotary(ctx, config.head_dim, rotary_tables)
+        if config.interleaves_rope:
+            rotary.rotate = ascend.separate_pairs(ctx, config, rotary.rotate)
         attend = ascend.DocumentAttention(ctx, config, window, max(rotary_tables))
         return (rotary, rotary), attend, (ascend.keep_axes, ascend.keep_axes)
     create_attend = ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention

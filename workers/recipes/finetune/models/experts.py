@@ -19,6 +19,7 @@ from .config import ExpertsConfig
 from .linear import Linear
 from .operators import broadcast, cast, softmax
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp
+from .sigmoid_routing import SigmoidRouter, mark_tokens
 
 AXES = {"gate_proj": COLUMN_PARALLEL, "up_proj": COLUMN_PARALLEL, "down_proj": ROW_PARALLEL}
 Tensors = tuple[Tensor, ...]
@@ -29,24 +30,32 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, scope: Scope, config: ExpertsConfig) -> None:
         super().__init__()
-        [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
+        router = create_router(scope, config)
         inner = scope.enter("experts")
         weights = create_expert_weights(inner, config.count, config.width)
         spans = starmap(range, pairwise(accumulate(scope.split(config.count).tolist(), initial=0)))
-        select = ascend_routing.TopChoices(config.top_k) if scope.is_ascend else partial(select_top, config.top_k)
-        self.router = scope.ctx.eager(Router(gate, select, config.normalizes))
+        self.router = scope.ctx.eager(router)
         self.measure_load = ascend_routing.measure_load if scope.is_ascend else measure_load
         partition_class = AscendPartition if scope.is_ascend else ExpertPartition
         partitions = [scope.ctx.eager(partition_class(inner, weights, span)) for span in spans]
         self.experts = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
-        self.shared_expert = SharedExpert(scope, config.shared_width) if config.shared_width else None
+        self.shared_expert = create_shared_expert(scope, config) if config.shared_width else None
 
     def construct(self, x: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
-        weights, choices, probabilities = self.router(x)
+        weights, choices, probabilities = self.router(x, positions)
         y = self.experts(x, weights, choices)
         if self.shared_expert is not None:
             y = y + self.shared_expert(x)
         return y, None if positions is None else self.measure_load(choices, probabilities, positions)
+
+
+def create_router(scope: Scope, config: ExpertsConfig) -> nn.Cell:
+    """Return the router for the device."""
+    if config.routing:
+        return SigmoidRouter(scope.enter("gate"), config, config.routing)
+    [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
+    select = ascend_routing.TopChoices(config.top_k) if scope.is_ascend else partial(select_top, config.top_k)
+    return Router(gate, select, config.normalizes)
 
 
 class Router(nn.Cell):  # type: ignore[misc]
@@ -58,7 +67,7 @@ class Router(nn.Cell):  # type: ignore[misc]
         self.select = select
         self.normalizes = normalizes
 
-    def construct(self, x: Tensor) -> Tensors:
+    def construct(self, x: Tensor, positions: Tensor = None) -> Tensors:
         probabilities = softmax(cast(self.gate(x, ()), float32))
         weights, choices = self.select(probabilities)
         return weights / weights.sum(1, keepdims=True) if self.normalizes else weights, choices, probabilities
@@ -74,8 +83,7 @@ def select_top(top_k: int, probabilities: Tensor) -> Tensors:
 
 def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
     """Return two rows: the fraction of the tokens that chose each expert, and its mean probability."""
-    is_token = positions.asnumpy() > 0
-    is_token[:, :-1] |= is_token[:, 1:]  # padding has position 0, as does the start of a document
+    is_token = mark_tokens(positions)
     shares = is_token.reshape(-1, 1).astype(np.float32) / max(1, int(is_token.sum()))
     fractions = np.bincount(choices.asnumpy().ravel(), shares.repeat(choices.shape[1]), probabilities.shape[1])
     return ops.stack((from_numpy(fractions.astype(np.float32)), scale_rows(probabilities, from_numpy(shares)).sum(0)))
@@ -191,6 +199,13 @@ class ExpertLinear(nn.Cell):  # type: ignore[misc]
             reduced = self.lora_a(x if self.dropout is None else self.dropout(x), *groups)
             y = y + self.lora_b(reduced * self.scale, *groups)
         return y
+
+
+def create_shared_expert(scope: Scope, config: ExpertsConfig) -> nn.Cell:
+    """Return the expert that gets every token."""
+    if config.routing:
+        return create_mlp(scope.enter("shared_experts"), config.shared_width)
+    return SharedExpert(scope, config.shared_width)
 
 
 class SharedExpert(nn.Cell):  # type: ignore[misc]

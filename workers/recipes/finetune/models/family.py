@@ -1,12 +1,22 @@
 """The interface of a model family: its differences from the Llama decoder, and the checks of its config.json."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from ..options import drop_nulls, read_number, require, require_choice, require_integer
-from ..settings import ATTENTION, DELTA_NET, MLP, PROJECTIONS, Params
-from .config import Config, DeltaNetConfig, ExpertsConfig, Window, list_windows
+from ..settings import ATTENTION, DELTA_NET, FUSED_MLP, MLP, PROJECTIONS, Params
+from .config import (
+    PREDICTION_LAYERS,
+    Config,
+    DeltaNetConfig,
+    ExpertsConfig,
+    LatentConfig,
+    Window,
+    list_windows,
+    select_lora_targets,
+    select_prediction_weight,
+)
 from .rope_config import (
     PARTIAL,
     ROPE_KEYS,
@@ -26,18 +36,19 @@ FIXED = {
     "attention_dropout": 0,
     "is_causal": True,
     "rope_interleaved": False,
-    "auto_map": None,
 }
 """Options of which the decoder implements one value."""
 Bias = bool | str
-"""Whether projections have a bias, or the field of config.json that decides it."""
+"""Whether projections have a bias or another feature, or the field of config.json that decides it."""
+LATENT_BIASES = ("q_a_proj", "kv_a_proj_with_mqa", "o_proj")
 
 
 def create_decoder(root: Any, table: Sequence[Any], lengths: Sequence[int]) -> Any:
     """Return the Llama decoder, given the root `Scope`, the embedding table and the padded sequence lengths."""
     from .decoder import Decoder  # only a rank loads MindSpore
+    from .prediction import PredictingDecoder
 
-    return Decoder(root, table, lengths)
+    return (PredictingDecoder if root.config.prediction_layers else Decoder)(root, table, lengths)
 
 
 @dataclass(frozen=True)
@@ -64,10 +75,24 @@ class Family:
     activation_field: str = "hidden_act"
     attention_scalar: str = "head_dim"
     """The field whose square root divides the attention scores."""
-    qk_norm: bool = False
+    qk_norm: Bias = False
     """Whether each head's queries and keys pass through an RMSNorm."""
     post_norms: bool = False
     """Whether the outputs of the attention and the MLP are normalized too."""
+    norm_names: tuple[str, str, str] = (
+        "post_attention_layernorm",
+        "pre_feedforward_layernorm",
+        "post_feedforward_layernorm",
+    )
+    """The norms of a layer after `input_layernorm`, in order. The last two exist only with `post_norms`."""
+    fuses_gate_up: bool = False
+    """Whether the MLP's gate and up projections are the halves of one tensor."""
+    interleaves_rope: Bias = False
+    """Whether RoPE rotates pairs of neighboring dimensions, instead of pairs from the two halves."""
+    has_prediction_layers: bool = False
+    """Whether `num_nextn_predict_layers` adds layers for multi-token prediction."""
+    has_published_code: bool = False
+    """Whether `auto_map` may name the makers' own code for `architecture`, which computes the same."""
     zero_centered_norms: bool = False
     """Whether norms multiply by 1 + weight."""
     scales_embeddings: bool = False
@@ -85,6 +110,7 @@ class Family:
     read_experts: Callable[[Mapping[str, Any]], ExpertsConfig | None] = lambda _: None
     read_delta_net: Callable[[Mapping[str, Any], Mapping[str, Any]], DeltaNetConfig | None] = lambda *_: None
     """Takes config.json and the job's overrides."""
+    read_latent: Callable[[Mapping[str, Any]], LatentConfig | None] = lambda _: None
     read_window: Callable[[Mapping[str, Any]], Window] = lambda _: (None, ())
     create_network: Callable[[Any, Sequence[Any], Sequence[int]], Any] = create_decoder
 
@@ -105,14 +131,25 @@ class Family:
         config |= {name: config[alias] for name, alias in self.aliases.items() if alias in config}
         self._check_architecture(config)
         heads = config["num_attention_heads"]
+        if latent := self.read_latent(config):
+            config["head_dim"] = latent.rotary_dim  # as in transformers
         config.setdefault("num_key_value_heads", heads)
         config.setdefault("head_dim", self.defaults.get("head_dim") or config["hidden_size"] // heads)
         _check_sizes(config, params)
         config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS if name in config}
         values = {**config, **vars(self), **self._read_attention(config, params.config)}
         values |= {"biased": self._list_biased(config), "experts": self.read_experts(config), "values": config}
-        parsed = Config(**{item.name: values[item.name] for item in fields(Config)})
+        values |= {name: _is_enabled(config, getattr(self, name)) for name in ("qk_norm", "interleaves_rope")}
+        values |= {"latent": latent, "prediction_layers": self._count_prediction_layers(config, params)}
+        if latent:
+            values |= {
+                "head_dim": latent.head_dim,
+                "attention_scale": latent.attention_scale,
+                "biased": LATENT_BIASES if values["biased"] else (),
+            }
+        parsed = _extend_experts(Config(**{item.name: values[item.name] for item in fields(Config)}))
         _check_parts(parsed, params.parts)
+        _check_bias_update(parsed, params)
         _check_lora_targets(parsed, params)
         return parsed
 
@@ -129,12 +166,28 @@ class Family:
         windows = unlimited if delta_net else list_windows(config, overrides, self.read_window(config))
         return {**ropes, "windows": windows, "attention_scale": scale, "delta_net": delta_net}
 
+    def _count_prediction_layers(self, config: Mapping[str, Any], params: Params) -> int:
+        count = config.get(PREDICTION_LAYERS, 0) if self.has_prediction_layers else 0
+        require_integer(f"config.json: {PREDICTION_LAYERS}", count, 0)
+        weight = params.mtp_loss_weight
+        if weight:
+            require(self.has_prediction_layers, "params.mtp_loss_weight", weight, f"no value for {self.name}")
+            require(
+                count, f"config.json: {PREDICTION_LAYERS}", count, "at least 1, because params.mtp_loss_weight is set"
+            )
+            require(not params.uses_lora, "params.mtp_loss_weight", weight, "no value with LoRA")
+        return count if select_prediction_weight(params) else 0
+
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
         quantization = config.get("quantization_config")
         expected = "no value; use the unquantized model"
         method = quantization.get("quant_method", quantization) if isinstance(quantization, dict) else quantization
         require(quantization is None, "config.json: quantization_config", method, expected)
         require_choice("config.json: per_layer_config", config.get("per_layer_config") or None, [None])
+        code = config.get("auto_map")
+        model_class = str(code.get("AutoModelForCausalLM")) if isinstance(code, Mapping) else ""
+        is_published = self.has_published_code and model_class.endswith(f".{self.architecture}")
+        require_choice("config.json: auto_map", None if is_published else code, [None])
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
         for name, supported in {**FIXED, **self.fixed, **own}.items():
             require_choice(f"config.json: {name}", config.get(name, supported), [supported])
@@ -142,11 +195,29 @@ class Family:
             require_integer(f"config.json: {name}", config.get(name))
 
     def _list_biased(self, config: Mapping[str, Any]) -> tuple[str, ...]:
-        def is_enabled(bias: Bias) -> bool:
-            return bool(config.get(bias)) if isinstance(bias, str) else bias
-
         groups = (self.attention_bias, ATTENTION), (self.qkv_bias, ATTENTION[:3]), (self.mlp_bias, MLP)
-        return tuple(name for bias, names in groups if is_enabled(bias) for name in names)
+        return tuple(name for bias, names in groups if _is_enabled(config, bias) for name in names)
+
+
+def _is_enabled(config: Mapping[str, Any], feature: Bias) -> bool:
+    return bool(config.get(feature)) if isinstance(feature, str) else feature
+
+
+def _extend_experts(config: Config) -> Config:
+    """Give the prediction layers experts, as transformers does."""
+    count = config.num_hidden_layers
+    if not config.experts:
+        return config
+    layers = (*config.experts.layers, *range(count, count + config.prediction_layers))
+    return replace(config, experts=replace(config.experts, layers=layers))
+
+
+def _check_bias_update(config: Config, params: Params) -> None:
+    has_bias = config.experts and config.experts.layers and config.experts.routing
+    rate = params.bias_update_rate
+    require(
+        has_bias or not rate, "params.bias_update_rate", rate, "no value, because no router of this model has a bias"
+    )
 
 
 def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
@@ -171,12 +242,19 @@ def _check_lora_targets(config: Config, params: Params) -> None:
     """Raise ValueError for a target that no trained layer has."""
     if params.lora_targets == PROJECTIONS:  # all-linear selects whichever exist
         return
-    present: set[str] = set(MLP)
-    if config.experts and config.experts.shared_width:
+    present: set[str] = set(FUSED_MLP if config.fuses_gate_up else MLP)
+    if config.experts and config.experts.shared_width and not config.experts.routing:
         present.add("shared_expert_gate")
     for index in range(params.frozen_layers, config.num_hidden_layers):
         is_linear = config.delta_net and index in config.delta_net.layers
-        present.update(DELTA_NET if is_linear else ATTENTION)
+        present.update(DELTA_NET if is_linear else _list_attention_projections(config))
     choices = [name for name in PROJECTIONS if name in present]
-    for name in params.lora_targets:
+    for name in select_lora_targets(config, params):
         require_choice("params.lora_targets", name, [*choices, "all-linear"])
+
+
+def _list_attention_projections(config: Config) -> tuple[str, ...]:
+    if not config.latent:
+        return ATTENTION
+    queries = ("q_proj",) if config.latent.query_rank is None else ("q_a_proj", "q_b_proj")
+    return (*queries, "kv_a_proj_with_mqa", "kv_b_proj", "o_proj")

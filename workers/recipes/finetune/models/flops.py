@@ -7,18 +7,22 @@ own factors and the gradients of frozen weights do not count.
 """
 
 from ..settings import Params
-from .config import Config, DeltaNetConfig, ExpertsConfig
+from .config import Config, DeltaNetConfig, ExpertsConfig, LatentConfig
 
 
 def count_flops_per_token(config: Config, params: Params) -> float:
     """Return the operations of the forward and backward passes, for sequences of `params.length` tokens."""
     is_head_frozen = params.frozen_layers or params.uses_lora
-    total: float = (3 if params.lora_head or not is_head_frozen else 2) * config.vocab_size * config.hidden_size
-    for index in range(config.num_hidden_layers):
+    head = (3 if params.lora_head or not is_head_frozen else 2) * config.vocab_size * config.hidden_size
+    total: float = head + config.prediction_layers * (head + 3 * 2 * config.hidden_size**2)
+    for index in range(config.num_hidden_layers + config.prediction_layers):
         if config.delta_net and index in config.delta_net.layers:
             weights, mixing = _count_delta_net(config, config.delta_net)
+        elif config.latent:
+            weights, mixing = _count_latent_attention(config, config.latent, params.length)
         else:
-            weights, mixing = _count_attention(config, config.windows[index], params.length)
+            window = config.windows[index] if index < config.num_hidden_layers else None
+            weights, mixing = _count_attention(config, window, params.length)
         weights += _count_mlp(config, index)
         is_frozen = index < params.frozen_layers  # the backward pass ends above such a layer
         total += weights + mixing if is_frozen else (2 if params.uses_lora else 3) * weights + 3 * mixing
@@ -33,6 +37,17 @@ def _count_attention(config: Config, window: int | None, length: int) -> tuple[i
     most = min(window or length, length)
     mean_context = most - most**2 / (2 * length)
     return config.hidden_size * widths, 2 * queries * mean_context
+
+
+def _count_latent_attention(config: Config, sizes: LatentConfig, length: int) -> tuple[int, float]:
+    """Count the heads without their padding."""
+    hidden = config.hidden_size
+    heads = config.num_attention_heads
+    queries = heads * sizes.key_dim * (sizes.query_rank or hidden) + hidden * (sizes.query_rank or 0)
+    latent = hidden * (sizes.key_value_rank + sizes.rotary_dim)
+    expansion = sizes.key_value_rank * heads * (sizes.plain_dim + sizes.value_dim)
+    weights = queries + latent + expansion + heads * sizes.value_dim * hidden
+    return weights, heads * (sizes.key_dim + sizes.value_dim) * length / 2
 
 
 def _count_delta_net(config: Config, sizes: DeltaNetConfig) -> tuple[int, float]:
@@ -51,5 +66,5 @@ def _count_mlp(config: Config, index: int) -> int:
 
 
 def _sum_active_widths(config: ExpertsConfig) -> int:
-    gates = config.count + bool(config.shared_width)
+    gates = config.count + bool(config.shared_width and not config.routing)
     return 3 * (config.top_k * config.width + config.shared_width) + gates

@@ -11,6 +11,7 @@ from mindspore import Tensor, mint, nn, ops
 from ..settings import Params
 from .ascend import has_ascend_operators
 from .config import ExpertsConfig
+from .sigmoid_routing import list_bias_updates
 
 if TYPE_CHECKING:
     from muster import Context
@@ -29,7 +30,8 @@ def add_load_balancing(
     else:
         penalty = PooledPenalty(ctx, config.loss_weight, unbind)
     loss = BalancedLoss(training["loss"], ctx.eager(penalty))
-    return training | {"network": LoadCollector(training["network"], stack), "loss": loss}
+    network = LoadCollector(training["network"], stack)
+    return training | {"network": network, "loss": loss, "buffers": list_bias_updates(network)}
 
 
 class LoadCollector(nn.Cell):  # type: ignore[misc]

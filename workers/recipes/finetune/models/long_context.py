@@ -30,7 +30,7 @@ def reduce_activations(ctx: "Context", network: nn.Cell) -> None:
     """Give blockwise decoders these forms, and keep them uncompiled: a graph holds the operands of its last run."""
     for _, decoder in list(network.cells_and_names()):
         if isinstance(decoder, Decoder) and decoder.is_blockwise and not decoder.is_ascend:
-            for layer in (*decoder.layers, decoder.norm):
+            for layer in decoder.list_blocks():
                 replace_operators(layer)
                 if has_host_memory() and ctx.compute_dtype == float32:
                     use_host_forms(layer)

@@ -9,13 +9,20 @@ from mindspore import Tensor
 from .rope_config import CONTEXT
 
 
-def create_rotary_tables(rope: Mapping[str, Any], size: int, length: int, head_dim: int) -> list[Tensor]:
+def create_rotary_tables(
+    rope: Mapping[str, Any], size: int, length: int, head_dim: int, is_interleaved: bool = False
+) -> list[Tensor]:
     """Return cos, sin and the matrix that swaps the halves of a head's first `size` dimensions. The rest is unchanged.
 
-    RoPE is relative, so packing does not affect the tables.
+    With `is_interleaved`, the matrix swaps neighbors instead. RoPE is relative, so packing does not affect the tables.
     """
-    angles = np.tile(np.outer(np.arange(length), compute_frequencies(rope, size)), (1, 1, 2))
-    rotate_half = np.eye(size, k=size // 2) - np.eye(size, k=-size // 2)
+    angles = np.outer(np.arange(length), compute_frequencies(rope, size))[None]
+    if is_interleaved:
+        angles = angles.repeat(2, 2)
+        rotate_half = np.kron(np.eye(size // 2), [[0, 1], [-1, 0]])
+    else:
+        angles = np.tile(angles, (1, 1, 2))
+        rotate_half = np.eye(size, k=size // 2) - np.eye(size, k=-size // 2)
     scale = rope.get("attention_factor", 1)
     rest = ((0, 0), (0, 0), (0, head_dim - size))
     cos = np.pad(scale * np.cos(angles), rest, constant_values=1)

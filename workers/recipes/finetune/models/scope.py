@@ -3,6 +3,7 @@
 import zlib
 from collections.abc import Collection, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,7 @@ from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params
 from . import ascend
-from .config import Config
+from .config import Config, select_lora_targets
 from .layers import GATES, MLP, Normalize, RMSNorm
 from .linear import Linear, LoRA
 from .operators import rms_norm
@@ -61,9 +62,14 @@ class Scope:
 
     def enter(self, name: str, is_frozen: bool = False) -> "Scope":
         """Return the scope of a submodule."""
-        scope = copy(self)
+        scope = self.fork()
         scope.prefix = f"{self.prefix}{name}."
         scope.is_frozen = self.is_frozen or is_frozen
+        return scope
+
+    def fork(self) -> "Scope":
+        """Return the scope of a further `TensorParallel` in the same module."""
+        scope = copy(self)
         scope.shared = []
         return scope
 
@@ -114,6 +120,13 @@ class Scope:
         parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
         return self.bind(name, parameters, axis, shape)
 
+    def create_buffer(self, name: str, size: int, changes: bool) -> Parameter:
+        """Return a vector of zeros that has no gradient. A reference gets its own, if the model's changes."""
+        [buffer] = self.bind(name, [Parameter(initializer("zeros", size), requires_grad=False)])
+        if changes:
+            del self.frozen[self.prefix + name]
+        return buffer
+
     def share(self, name: str, values: Any) -> int:
         """Create a parameter that all partitions use, and return its index in `shared`."""
         self.shared += self.create_weight(name, [values])
@@ -138,10 +151,13 @@ class Scope:
         """The factor of the initial weights that come last before a residual connection. Each layer has two."""
         return float((2 * self.config.num_hidden_layers) ** -0.5) if self.params.depth_scaled_init else 1.0
 
-    def create_norm(self, name: str, feeds_matmuls: bool = False, gain: float = 1.0) -> RMSNorm:
-        """Return a norm of the hidden states, which initially multiplies them by `gain`."""
-        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size, gain)])
-        return RMSNorm(weight, self.config, self.select_norm(feeds_matmuls))
+    def create_norm(
+        self, name: str, feeds_matmuls: bool = False, gain: float = 1.0, *, width: int = 0, eps: float = 0.0
+    ) -> RMSNorm:
+        """Return a norm that initially multiplies by `gain`. By default, it has the hidden size and the model's eps."""
+        config = replace(self.config, rms_norm_eps=eps) if eps else self.config
+        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(config, width or config.hidden_size, gain)])
+        return RMSNorm(weight, config, self.select_norm(feeds_matmuls))
 
     def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
         """Return RMSNorm for the device. If only matmuls read its result, that may have their type."""
@@ -151,12 +167,14 @@ class Scope:
         """Return a gated linear unit for the device."""
         return ascend.FusedGate(self.ctx, activation) if self.is_ascend else GATES[activation]()
 
-    def create_matrices(self, name: str, widths: Any, axis: int, stacked: Any = None) -> list[Parameter]:
-        """Return weights that have `widths` along `axis`, and the hidden size otherwise.
+    def create_matrices(
+        self, name: str, widths: Any, axis: int, stacked: Any = None, inputs: int | None = None
+    ) -> list[Parameter]:
+        """Return weights that have `widths` along `axis`, and otherwise `inputs` or the hidden size.
 
         They are the slices of the tensor `name` or, if it has the shape `stacked`, its consecutive matrices.
         """
-        hidden = self.config.hidden_size
+        hidden = inputs or self.config.hidden_size
         is_last = axis == ROW_PARALLEL and not self.config.post_norms  # a norm after it would undo the scale
         init = partial(Normal, self.config.initializer_range * (self.residual_scale if is_last else 1))
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
@@ -165,9 +183,9 @@ class Scope:
         self.ctx.keep_stored_dtype(weights)
         return weights
 
-    def create_linear(self, name: str, widths: Any, axis: int) -> list[Linear]:
+    def create_linear(self, name: str, widths: Any, axis: int, inputs: int | None = None) -> list[Linear]:
         """Return the partitions of a projection. See `create_matrices`."""
-        weights = self.create_matrices(f"{name}.weight", widths, axis)
+        weights = self.create_matrices(f"{name}.weight", widths, axis, inputs=inputs)
         shapes = [weight.shape for weight in weights]
         biases: list[Parameter | None] = [None] * len(shapes)
         adapters: Sequence[LoRA | None] = [None] * len(shapes)
@@ -175,14 +193,14 @@ class Scope:
             count = len(shapes) if axis == COLUMN_PARALLEL else 1  # row-parallel outputs are summed
             biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
         if self.find_rank(name):
-            adapters = self.create_lora(name, widths, axis)
+            adapters = self.create_lora(name, widths, axis, inputs or self.config.hidden_size)
         return [Linear(*each, is_eager=self.is_ascend) for each in zip(weights, biases, adapters, strict=True)]
 
     def find_rank(self, name: str) -> int:
         """Return the rank of a projection's adapter, or 0 if it has none."""
         if self.params.adapter:
             return int(self.extension.ranks.get(self.prefix + name, 0))
-        is_target = name.rpartition(".")[2] in self.params.lora_targets
+        is_target = name.rpartition(".")[2] in select_lora_targets(self.config, self.params)
         return self.params.lora if is_target and not self.is_frozen else 0
 
     def find_scale(self, name: str) -> float:
@@ -205,9 +223,8 @@ class Scope:
         a = (self.create_generator(name).uniform(-1, 1, (rank, inputs)) / inputs**0.5).astype(np.float32)
         return {f"{name}.lora_A.weight": a, f"{name}.lora_B.weight": np.zeros((outputs, rank), np.float32)}
 
-    def create_lora(self, name: str, widths: Any, axis: int) -> list[LoRA]:
-        """Return the partitions of an adapter."""
-        hidden = self.config.hidden_size
+    def create_lora(self, name: str, widths: Any, axis: int, hidden: int) -> list[LoRA]:
+        """Return the partitions of an adapter. `hidden` is the size of the axis that is not partitioned."""
         shares_a = axis == COLUMN_PARALLEL
         inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)
         a, b = self.initialize_lora(name, outputs, inputs).items()
@@ -231,13 +248,19 @@ class TensorParallel(nn.Cell):  # type: ignore[misc]
         return self.partitions(*inputs, self.shared)
 
 
+def create_replicated_linear(scope: Scope, name: str, width: int, inputs: int | None = None) -> TensorParallel:
+    """Return a projection that every tensor-parallel rank computes."""
+    inner = scope.fork()
+    return TensorParallel(inner, inner.create_linear(name, [width], COLUMN_PARALLEL, inputs))
+
+
 def create_mlp(scope: Scope, width: int) -> TensorParallel:
     """Return an MLP that is partitioned by hidden units."""
     widths = scope.split(width)
-    projections = zip(
-        scope.create_linear("gate_proj", widths, COLUMN_PARALLEL),
-        scope.create_linear("up_proj", widths, COLUMN_PARALLEL),
-        scope.create_linear("down_proj", widths, ROW_PARALLEL),
-        strict=True,
-    )
+    if scope.config.fuses_gate_up:
+        both = scope.create_linear("gate_up_proj", [*widths, *widths], COLUMN_PARALLEL)
+        halves = [both[: len(widths)], both[len(widths) :]]
+    else:
+        halves = [scope.create_linear(name, widths, COLUMN_PARALLEL) for name in ("gate_proj", "up_proj")]
+    projections = zip(*halves, scope.create_linear("down_proj", widths, ROW_PARALLEL), strict=True)
     return TensorParallel(scope, [MLP(each, scope.create_gate(scope.config.activation)) for each in projections])

@@ -8,6 +8,7 @@ import numpy as np
 
 from ..decoder import Decoder
 from ..delta_net import GatedDeltaNet
+from ..latent_attention import LatentHeads
 from ..layers import Attention
 
 Forms = Mapping[type, Callable[..., Any]]
@@ -63,8 +64,8 @@ class Cache(ABC):
     def count_bytes(self, decoder: Decoder, itemsize: int) -> Iterator[tuple[Any, int]]:
         """Yield a weight of each partition that has a state, and that state's bytes per sequence at full capacity."""
         for _, cell in decoder.cells_and_names():
-            if isinstance(cell, Attention):
-                yield cell.k_proj.weight, 2 * self.capacity * cell.groups * cell.size * itemsize
+            if isinstance(cell, Attention | LatentHeads):
+                yield cell.o_proj.weight, 2 * self.capacity * cell.groups * cell.size * itemsize
             elif isinstance(cell, GatedDeltaNet):  # in float32: the convolution's inputs, and the heads' matrices
                 inputs = sum(each.kernel.size for each in (cell.queries, cell.keys, cell.values))
                 yield cell.keys.kernel, 4 * (inputs + cell.keys.size * len(cell.values.kernel))
@@ -103,4 +104,11 @@ def attend_to_cache(cell: Any, queries: Any, x: Any, cache: Cache, shared: Seque
     return cache.attend(cell, queries, keys, cell.v_proj(x, shared))
 
 
-COMMON_FORMS: Forms = {Decoder: decode, Attention: attend}
+def attend_to_latent(cell: Any, queries: Any, latent: Any, rotary_key: Any, *arguments: Any) -> Any:
+    """Run a `LatentHeads`. The cache has its expanded keys and values."""
+    cache, shared = arguments
+    expanded = cell.expand(cell.q_proj(queries, shared), cell.kv_proj(latent, shared), rotary_key)
+    return cell.project_heads(cache.attend(cell, *expanded), shared)
+
+
+COMMON_FORMS: Forms = {Decoder: decode, Attention: attend, LatentHeads: attend_to_latent}
