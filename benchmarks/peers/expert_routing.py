@@ -14,13 +14,17 @@ def count_routed_tokens(folder: str, texts: list[str], length: int) -> list[list
     """Return the counts by layer and expert, for the first `length` tokens of each text."""
     tokenizer = AutoTokenizer.from_pretrained(folder)
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    routers = []
+    routers = (module for name, module in model.named_modules() if name.endswith("mlp.gate"))
+    counts = {router: torch.zeros(len(router.weight), dtype=torch.int64) for router in routers}
+
+    def count_choices(router: torch.nn.Module, _: object, outputs: tuple[torch.Tensor, ...]) -> None:
+        counts[router] += outputs[2].ravel().bincount(minlength=len(router.weight))
+
+    for router in counts:
+        router.register_forward_hook(count_choices)
     for text in texts:
-        ids = tokenizer(text, return_tensors="pt")["input_ids"][:, :length]
-        routers.append(torch.stack(model(ids, output_router_logits=True).router_logits))
-    logits = torch.cat(routers, 1)
-    choices = logits.topk(model.config.num_experts_per_tok).indices
-    return [layer.ravel().bincount(minlength=logits.shape[2]).tolist() for layer in choices]
+        model(tokenizer(text, return_tensors="pt")["input_ids"][:, :length])
+    return [each.tolist() for each in counts.values()]
 
 
 if __name__ == "__main__":
