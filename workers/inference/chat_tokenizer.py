@@ -1,5 +1,6 @@
 """Conversion of prompts to tokens with a model's chat template, and of generated tokens to a stream of text."""
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from copy import copy
@@ -11,7 +12,10 @@ from workers.text.prompts import Prompt
 from workers.text.readers.record import SURROGATE
 from workers.text.sandbox import TemplateSandbox
 from workers.text.templates import select_template
-from workers.text.tokenizer import Tokenizer, read_eos_ids, unmask
+from workers.text.tokenizer import Tokenizer, unmask
+
+THINKING_SWITCH = re.compile(r"enable_thinking|(?<= )thinking(?= is defined)")
+"""The template variable of --think. DeepSeek-V3.1 calls it `thinking`, which elsewhere is a field of a message."""
 
 
 class ChatTokenizer:
@@ -27,11 +31,11 @@ class ChatTokenizer:
         self._options: dict[str, bool] = {}
         """The variables that a prompt cannot set."""
         if thinks is not None:
-            if self.is_raw or not any("enable_thinking" in source for source in tokenizer.templates.values()):
+            switches = THINKING_SWITCH.findall("\n".join(tokenizer.templates.values()))
+            if self.is_raw or not switches:
                 raise ProgramError(Reason.of("generate_no_thinking"))
-            self._options["enable_thinking"] = thinks
-        eos = tokenizer.added_tokens.get(tokenizer.special_tokens.get("eos_token", ""))
-        self.stop_tokens = read_eos_ids(folder) | (set() if eos is None else {eos})
+            self._options["enable_thinking" if "enable_thinking" in switches else "thinking"] = thinks
+        self.stop_tokens = tokenizer.list_eos_ids()
 
     def with_vocabulary(self, folder: Path) -> "ChatTokenizer":
         """Return this template and these stop tokens with the tokenizer of a base model, which lacks added tokens."""

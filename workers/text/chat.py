@@ -6,7 +6,7 @@ templates that format a turn differently once another follows it, such as Qwen3'
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, compress
@@ -44,7 +44,7 @@ class Rendering:
 class ChatRenderer:
     """A chat template, and what a probe conversation reveals about its turn boundaries."""
 
-    def __init__(self, sandbox: TemplateSandbox, added_tokens: Mapping[str, int]) -> None:
+    def __init__(self, sandbox: TemplateSandbox, added_tokens: Mapping[str, int], eos_ids: Collection[int]) -> None:
         self._sandbox = sandbox
         turn = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER]
         calls = {"messages": turn[:1], "add_generation_prompt": True}, {"messages": turn * 2}
@@ -59,11 +59,13 @@ class ChatRenderer:
         """What the model generates between the generation prompt and the content, such as an empty think block."""
         self.prefill = header.removeprefix(commonprefix([gaps[-1], header])).strip()  # noqa: RUF071 - not paths
         """The end of the generation prompt that the template does not write before an answer, such as <think>."""
+        self._role_stops = [] if tail else [token for token, index in added_tokens.items() if index in eos_ids]
+        """The model's EOS tokens, if the template writes nothing after an answer. GLM's start the next message."""
         stops = [token for token in added_tokens if token.strip() and token in tail]
-        if not stops:
+        stop = min(stops, key=lambda token: (tail.index(token), -len(token)), default=self._match_stop(contexts[1]))
+        if not stop:
             raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))
-        stop = min(stops, key=lambda token: (tail.index(token), -len(token)))
-        self._closing = tail[: tail.index(stop) + len(stop)]
+        self._closing = tail[: tail.index(stop) + len(stop)] if stops else ""
         self.stop_text = stop
         self.stop_token = added_tokens[stop]
 
@@ -92,7 +94,9 @@ class ChatRenderer:
         omitted = self._omissions.list_omitted(call, text, skeleton, has_all_answers=has_all_answers)
         if feature := next((each for each in omitted if each != CALL_TEXT), None):
             raise ProgramError(Reason.of("text_template_omits", field=feature))
-        return Rendering(text, self._locate_answers(conversation, call, marked, skeleton), CALL_TEXT in omitted)
+        ending = self._select_ending(messages[-1])
+        spans = self._locate_answers(conversation, call, marked, skeleton, ending)
+        return Rendering(text + ending, spans, CALL_TEXT in omitted)
 
     def render_prompt(self, prompt: Prompt) -> str:
         """Render a conversation that awaits an answer. Raise ProgramError if the template omits a part of it."""
@@ -103,14 +107,42 @@ class ChatRenderer:
             raise ProgramError(Reason.of("text_template_omits", field=feature))
         return text
 
-    def _locate_answers(self, conversation: Conversation, call: Message, marked: str, skeleton: str) -> list[Span]:
+    def _select_ending(self, last: Message) -> str:
+        """Return the stop token after a conversation's last answer, if only a further message would write it."""
+        if not self._role_stops or last["role"] != "assistant":
+            return ""
+        return self._call_stop if last.get("tool_calls") else self.stop_text
+
+    @cached_property
+    def _call_stop(self) -> str:
+        """The stop token with which a tool's result starts."""
+        messages = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER, {"role": "tool", "content": PROMPT}]
+        [text] = self._sandbox.render({"messages": messages})
+        return self._match_stop(_strip_markers(text).rpartition(ANSWER)[2]) or self.stop_text
+
+    def _match_stop(self, text: str, position: int = 0) -> str:
+        return max((token for token in self._role_stops if text.startswith(token, position)), key=len, default="")
+
+    def _extend_to_stop(self, text: str, span: Span) -> Span:
+        """Return an answer from the end of the generation prompt through the stop token of the next message."""
+        start, end = span
+        prefilled = len(self.prefill) if text.startswith(self.prefill, start, end) else 0
+        return start + prefilled, end + len(self._match_stop(text, end))
+
+    def _locate_answers(
+        self, conversation: Conversation, call: Message, marked: str, skeleton: str, ending: str
+    ) -> list[Span]:
         trained = conversation.trained
         text = _strip_markers(marked)
         spans = self._read_tags(marked, text)
-        if spans and all(trained) and not conversation.masked:
-            return spans
-        if len(spans) != len(trained):
+        uses_all_tags = spans and all(trained) and not conversation.masked
+        if not uses_all_tags and len(spans) != len(trained):
             spans = self._align(text, _strip_markers(skeleton)) or self._align(text, self._blank_reasoning(call))
+        if self._role_stops:
+            text += ending
+            spans = [self._extend_to_stop(text, span) for span in spans]
+        if uses_all_tags:
+            return spans
         if len(spans) != len(trained):
             raise ProgramError(Reason.of("text_template_mask"))
         answers = enumerate(zip(spans, _list_answers(conversation), strict=True))

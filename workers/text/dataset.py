@@ -193,6 +193,7 @@ def load_dataset(
 
     files = [*paths, *held_out, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
     key = {"version": CACHE_VERSION, "names": [path.name for path in files], "held_out": len(held_out)}
+    key["eos"] = sorted(read_eos_ids(tokenizer)) if tokenizer else []  # they end answers in GLM's templates
     tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS + RECORD_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))

@@ -200,6 +200,7 @@ class DocumentEncoder(ExitStack):
         self._options = options
         self._columns = options.map_columns()
         self._renderers: dict[str, ChatRenderer] = {}
+        self._sandboxes: list[TemplateSandbox] = []
         self.summary = Summary()
         self.is_complete = True
 
@@ -231,6 +232,9 @@ class DocumentEncoder(ExitStack):
                     raise ProgramError(Reason.of("text_no_validation", why=why))
                 raise ProgramError(Reason.of("text_no_samples", why=why))
             self.summary.held_out = self.summary.documents - before if is_validation else 0
+        # Earlier releases skipped the records whose tool calls the template could not render.
+        serializes_arguments = any(sandbox.has_serialized_arguments for sandbox in self._sandboxes)
+        self.summary.is_corrected_since_0_4 |= self._options.skip_bad_records and serializes_arguments
         self.summary.absent_columns = self._columns.list_absent(is_complete=self.is_complete)
 
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
@@ -410,7 +414,8 @@ class DocumentEncoder(ExitStack):
         if source not in self._renderers:
             defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
             sandbox = self.enter_context(closing(TemplateSandbox(source, {**tokenizer.special_tokens, **defaults})))
-            self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens)
+            self._sandboxes.append(sandbox)
+            self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens, tokenizer.list_eos_ids())
             self.summary.stop_tokens = {item.stop_text: item.stop_token for item in self._renderers.values()}
         own = tokenizer.templates.get("default")
         keeps_own = own and record.is_formatted  # whole texts teach no format that the export would need

@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,8 @@ MAX_ADDED_CHARACTERS = 1 << 20
 # Markers around `{% generation %}` blocks. Validated records contain no lone surrogates.
 GENERATION_START = "\udc01"
 GENERATION_END = "\udc02"
+EXPECTS_TEXT = 'can only concatenate str (not "dict") to str'
+"""The error of a template that takes the arguments of a tool call as JSON text, as DeepSeek's do."""
 
 
 class TemplateSandbox:
@@ -29,6 +31,7 @@ class TemplateSandbox:
     def __init__(self, source: str, variables: Mapping[str, Any]) -> None:
         import_library("jinja2")
         self.source = source
+        self.has_serialized_arguments = False
         self._process = subprocess.Popen(
             [sys.executable, "-P", Path(__file__).with_name("render_process.py")],
             stdin=subprocess.PIPE,
@@ -40,15 +43,10 @@ class TemplateSandbox:
 
     def render(self, *calls: Mapping[str, Any]) -> list[str]:
         """Render the template once for each set of variables. Raise ProgramError if it fails or exceeds a limit."""
-        assert self._process.stdout is not None
-        self._send(calls)
-        line = self._process.stdout.readline()
-        is_complete = line.endswith(b"\n")
-        if not is_complete:
-            code = self._process.wait()
-            if code != -signal.SIGPROF:  # which is the CPU time limit
-                raise ProgramError(Reason.of("text_template_exit", code=code))
-        reply = json.loads(line) if is_complete else {}
+        reply = self._request(calls)
+        if EXPECTS_TEXT in reply.get("error", ""):
+            reply = self._request([{**call, "messages": list(map(_serialize, call["messages"]))} for call in calls])
+            self.has_serialized_arguments |= "texts" in reply
         if "error" in reply:
             why = reply["error"][:300].encode(errors="replace").decode()
             raise ProgramError(Reason.of("text_template_failed", why=why))
@@ -61,8 +59,29 @@ class TemplateSandbox:
         with suppress(BrokenPipeError), self._process:
             self._process.kill()
 
+    def _request(self, calls: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Return the reply, which is empty if the template exceeded a limit."""
+        assert self._process.stdout is not None
+        self._send(calls)
+        line = self._process.stdout.readline()
+        if line.endswith(b"\n"):
+            return dict(json.loads(line))
+        code = self._process.wait()
+        if code != -signal.SIGPROF:  # which is the CPU time limit
+            raise ProgramError(Reason.of("text_template_exit", code=code))
+        return {}
+
     def _send(self, value: object) -> None:
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):  # `render` reports the exit code
             self._process.stdin.write(json.dumps(value).encode() + b"\n")
             self._process.stdin.flush()
+
+
+def _serialize(message: dict[str, Any]) -> dict[str, Any]:
+    """Return a message with the arguments of its tool calls as JSON text."""
+    calls = []
+    for call in message.get("tool_calls", ()):
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        calls.append(call | {"function": call["function"] | {"arguments": arguments}})
+    return message | {"tool_calls": calls} if calls else message

@@ -52,6 +52,7 @@ class Tokenizer:
     def __init__(self, folder: Path | None, *, parses_special_tokens: bool = True) -> None:
         if folder is None or not (folder / "tokenizer.json").is_file():
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
+        self._folder = folder
         path = folder / "tokenizer.json"
         library = import_library("tokenizers")
         source = read_source(path)
@@ -121,6 +122,11 @@ class Tokenizer:
         """Return the id of a token, or None if the vocabulary lacks it."""
         found: int | None = self._backend.token_to_id(token)
         return found
+
+    def list_eos_ids(self) -> set[int]:
+        """Return the ids that end generation: those of the model's configuration, and the tokenizer's EOS."""
+        eos = self.added_tokens.get(self.special_tokens.get("eos_token", ""))
+        return read_eos_ids(self._folder) | (set() if eos is None else {eos})
 
     def list_special_ids(self) -> set[int]:
         """Return the ids of the special tokens. Other added tokens are text, such as GPT-NeoX's runs of spaces."""
