@@ -178,9 +178,9 @@ def test_unused_stored_weights_are_noted(tmp_path):
         Program(network=build_chain(layers), loss=None, optimizer=nn.SGD, dataset=[], weights=tmp_path)
         for layers in (1, 2)
     )
-    [note] = describe_unused_tensors(one)
+    [note] = describe_unused_tensors(one, None)
     assert has_code(note, "weights_unused", names=r"1\.weight")
-    assert describe_unused_tensors(two) == ()
+    assert describe_unused_tensors(two, None) == ()
 
 
 def test_invalid_bindings_are_refused():

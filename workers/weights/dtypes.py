@@ -41,7 +41,7 @@ def read_array(tensor: LazyTensor, dtype: str) -> NDArray[Any]:
 def _cast_chunks(tensor: LazyTensor, dtype: str) -> Iterator[Chunk]:
     for chunk in tensor.read_chunks():
         values = decode_floats(chunk, tensor.spec.dtype)
-        cast = _round_to_bfloat16(values) if dtype == "bfloat16" else values.astype(dtype, copy=False)
+        cast = round_to_bfloat16(values) if dtype == "bfloat16" else values.astype(dtype, copy=False)
         yield cast.view(np.uint8).data
 
 
@@ -52,10 +52,10 @@ def decode_floats(chunk: Chunk, dtype: str) -> NDArray[Any]:
 
 def round_floats(values: NDArray[Any]) -> NDArray[Any]:
     """Return the nearest bfloat16 values, as float32."""
-    return upcast(_round_to_bfloat16(values), "bfloat16")
+    return upcast(round_to_bfloat16(values), "bfloat16")
 
 
-def _round_to_bfloat16(values: NDArray[Any]) -> NDArray[np.uint16]:
+def round_to_bfloat16(values: NDArray[Any]) -> NDArray[np.uint16]:
     """Return the bits of the nearest bfloat16 values, with ties to even, as in PyTorch."""
     bits = values.astype(np.float32, copy=False).view(np.uint32)
     rounded = ((bits + (0x7FFF + ((bits >> 16) & 1))) >> 16).astype(np.uint16)

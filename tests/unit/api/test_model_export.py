@@ -22,12 +22,14 @@ from workers.common.errors import ExportError, ProgramError
 from workers.common.messages.reason import kind_of
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.index import TensorSpec
+from workers.common.storage.verifying import find
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.numerics.state import sha256_of
 from workers.text.dataset import TextOptions, preview
 from workers.weights.dtypes import cast_tensor, read_array
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.folder import measure_folder
 from workers.weights.huggingface.lora import check_shapes, extract_adapter, merge_adapter
 from workers.weights.huggingface.metadata import resolve_metadata
 
@@ -369,8 +371,60 @@ def test_a_multimodal_export_has_the_vision_encoder_of_its_base(bench, client, b
             client.export_model(job, tmp_path / "damaged")
 
 
-def test_bfloat16_keeps_the_float32_weights_of_linear_attention(bench, client, base, tmp_path):
+@pytest.mark.parametrize(
+    ("overrides", "trained", "kept"),
+    [
+        ({}, [], [2, 3]),
+        ({}, [2, 3], [2, 3]),
+        ({"num_nextn_predict_layers": 1}, [], [2]),
+        ({"num_nextn_predict_layers": 0}, [], []),
+        ({"num_hidden_layers": 1}, [], []),
+    ],
+    ids=["copied", "trained", "fewer", "none", "shorter decoder"],
+)
+def test_an_export_declares_the_mtp_layers_that_it_has(bench, client, base, tmp_path, overrides, trained, kept):
+    config = {"num_hidden_layers": 2, "num_nextn_predict_layers": 2, "vocab_size": 3, "hidden_size": 5}
+    (base.folder / "config.json").write_text(json.dumps(config))
+    tables = {"model.embed_tokens.weight": 2 * WEIGHT, "lm_head.weight": 3 * WEIGHT}
+    shared = dict(zip(["embed_tokens.weight", "shared_head.head.weight"], tables.values(), strict=True))
+    layer = {"eh_proj.weight": UP, "mlp.w": DOWN}
+    stored = {
+        f"model.layers.{at}.{name}": x for at in (2, 3) for name, x in (layer | dict.fromkeys(shared, UP)).items()
+    }
+    save_file(stored | {"model.layers.1.mlp.w": DOWN, "model.layers.20.mlp.w": DOWN}, base.folder / "model.safetensors")
+    own = tables | {f"model.layers.{at}.{name}": -x for at in trained for name, x in layer.items()}
+    job = create_job(bench, HuggingFace(base, overrides), names=own)
+    save(bench, job, 5, own, {name: {"name": name} for name in own})
+    client.export_model(job, folder := tmp_path / "out")
+    expected = {f"model.layers.{at}.{name}": x for at in kept for name, x in (layer | shared).items()} | own
+    np.testing.assert_equal(load_file(folder / "model.safetensors"), expected)
+    assert read_json(folder, "config")["num_nextn_predict_layers"] == len(kept)
+    assert measure_folder(bench.storage, find(bench.storage, job, 5)) >= sum(x.nbytes for x in expected.values())
+
+
+def test_the_count_of_mtp_layers_is_corrected_without_refusing_an_adapter(base):
+    config = {"model_type": "deepseek_v3", "num_hidden_layers": 1}  # transformers then assumes one MTP layer
+    (base.folder / "config.json").write_text(json.dumps(config))
+    metadata = resolve_metadata(HuggingFace(base, lora_alpha=3), TENSORS, ()).metadata
+    assert (metadata.config["num_nextn_predict_layers"], metadata.list_formats()) == (0, ["hf", "peft"])
+    declared = HuggingFace(None, config | {"num_nextn_predict_layers": 1})
+    assert resolve_metadata(declared, ["model.mtp_block.0.w"], ()).metadata.config == declared.config
+    tied = resolve_metadata(declared, ["model.embed_tokens.weight", "model.layers.1.eh_proj.weight"], ()).metadata
+    assert tied.shared_tables["model.layers.1.shared_head.head.weight"] == "model.embed_tokens.weight"
+
+
+@pytest.mark.parametrize("has_base", [True, False], ids=["fine-tune", "from scratch"])
+def test_an_export_does_not_declare_fp8_weights(bench, client, base, tmp_path, has_base):
+    fp8 = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
+    (base.folder / "config.json").write_text(json.dumps(config := fp8 | {"model_type": "m", "text_config": fp8}))
+    job = create_job(bench, HuggingFace(base) if has_base else HuggingFace(None, config), names=())
+    client.export_model(job, tmp_path / "out")
+    assert "quantization_config" not in (tmp_path / "out" / "config.json").read_text()
+
+
+def test_bfloat16_keeps_the_weights_that_are_published_in_float32(bench, client, base, tmp_path):
     dtypes = {"0.linear_attn.A_log": "F32", "0.linear_attn.norm.weight": "F32", "0.linear_attn.dt_bias": "BF16"}
+    dtypes |= {"0.mlp.gate.e_score_correction_bias": "F32", "0.mlp.gate.weight": "BF16"}
     job = create_job(bench, HuggingFace(base), names=(tensors := dict.fromkeys(dtypes, WEIGHT)))
     save(bench, job, 5, tensors, {name: {"name": name} for name in dtypes})
     client.export_model(job, folder := tmp_path / "model", dtype="bf16")

@@ -14,8 +14,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.weights.huggingface.declaration import HuggingFace
-from workers.weights.huggingface.multimodal import COPIED_PREFIXES, find_copied_tensors
+from workers.weights.huggingface.metadata import ModelMetadata
+from workers.weights.huggingface.multimodal import COPIED_PREFIXES
 from workers.weights.pretrained.binding import get_binding, get_source
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
@@ -82,16 +82,14 @@ def _find_other_sources(program: Program) -> dict[int, FileSource]:
     return sources
 
 
-def describe_unused_tensors(program: Program) -> tuple[Reason, ...]:
+def describe_unused_tensors(program: Program, export: ModelMetadata | None) -> tuple[Reason, ...]:
     """Return notes if the files have weights that no parameter names, as when the model has too few layers."""
     if program.weights is None:
         return ()
     known = {name for names in _list_candidate_names(program).values() for name in names}
     stored = [name for name, tensor in index_weights(list_weight_paths(program)).items() if "float" in tensor.dtype]
     unused = [name for name in stored if name not in known and not name.endswith(DERIVED_SUFFIXES)]
-    export = program.export
-    base = export.locate_base()[0] if isinstance(export, HuggingFace) and export.base is not None else None
-    copied = {} if base is None else find_copied_tensors(base, known)
+    copied = {*export.copied, *export.shared_tables} if export else set()
     dropped = [name for name in unused if name not in copied]
     notes = [Reason.of("weights_unused", names=_format_names(dropped))] if dropped else []
     if prefixes := [f"{prefix}*" for prefix in COPIED_PREFIXES if any(name.startswith(prefix) for name in copied)]:

@@ -142,8 +142,9 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     else:
         check_metric_names(program.evaluate, work.monitor)
     notes = [*describe_mindspore(), *notes_of(work.params, code), *reset_modes(work.execution)]
+    export = resolve_export(program, code)
     if tp_group.ranks == 1:  # otherwise `build` has dropped the partitions of other ranks
-        notes += describe_unused_tensors(program)
+        notes += describe_unused_tensors(program, export.metadata if export else None)
     if is_on_cpu and not work.legacy_numerics:
         notes += describe_thread_limit(work.threads)
     if is_on_cpu and work.device != "cpu":
@@ -154,7 +155,6 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     notes += list_mixture_notes(work, sampling, hooks.mixtures)
     if sampling.is_stream:  # the startup checks read these micro-batches one after another
         feed.announce(range(min(STARTUP_MICRO_BATCHES, work.shards) * work.shard_batch))
-    export = resolve_export(program, code)
     loss_names = record_loss_names(program)
     return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
 

@@ -17,6 +17,7 @@ from workers.weights.huggingface.adapter_config import AdapterConfig, read_adapt
 from workers.weights.huggingface.experts import Stack, find_stacks
 from workers.weights.huggingface.lora import FACTORS
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, LANGUAGE_MODEL, is_multimodal
+from workers.weights.huggingface.prediction import find_layers
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.snapshots import ADAPTER_WEIGHTS
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
@@ -76,7 +77,8 @@ class _Reader:
     def __init__(self, config: AdapterConfig, tensors: dict[str, FileTensor], base: dict[str, FileTensor]) -> None:
         self._config = config
         self._tensors = tensors
-        self._base = {name: tensor for name, tensor in base.items() if not name.startswith(PREDICTION_HEAD)}
+        unloaded = PREDICTION_HEAD, *find_layers(base)  # transformers builds no module for multi-token prediction
+        self._base = {name: tensor for name, tensor in base.items() if not name.startswith(unloaded)}
         self._embedding = find_embedding(base)
         # AutoModelForCausalLM loads only the language model of a multimodal base, and renames its weights.
         has_wrapper = any(name.startswith((PREFIX + LANGUAGE_MODEL, PREFIX + VISION)) for name in tensors)

@@ -27,6 +27,7 @@ from workers.weights.huggingface.metadata import TEXT, TIED, encode_json
 from workers.weights.huggingface.token_rows import RECORD, describe_own_rows, encode_rows, find_own_rows
 from workers.weights.huggingface.tokens import describe_changed_text, list_model_files, write_tokenizer
 from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.fp8 import SCALES_SUFFIX, ScaledTensor
 from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from workers.weights.pretrained.tensors import FileTensor
@@ -96,7 +97,7 @@ def extend_model(
     if adapter_folder:
         inputs += [adapter_folder / ADAPTER_CONFIG, adapter_folder / ADAPTER_WEIGHTS, *adapter_folder.glob(RECORD)]
     # Hashing the base's weights would read all of them on every node.
-    shards = sorted({tensor.path for tensor in index_weights([base.folder]).values()})
+    shards = sorted(set(_locate_tensors(index_weights([base.folder])).values()))
     stamps = [(path, path.stat().st_size, path.stat().st_mtime_ns) for path in shards]
     key = {"version": CACHE_VERSION, "names": [path.name for path in inputs], "base": stamps, "tokens": list(tokens)}
     folder = open_cache("model", inputs, key, partial(_write_model, base.folder, adapter_folder, tokens))
@@ -141,7 +142,8 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
     config = read_json(base / "config.json")
     is_tied = adapter.is_tied if adapter else is_head_tied(base, config)
     replaced = adapter.weights if adapter else {}
-    stored = index_weights([base]) | replaced
+    original = index_weights([base])
+    stored = original | replaced
     embedding = find_embedding(stored)
     changed = {name: _open_stored(tensor) for name, tensor in replaced.items()}
     own_rows = find_own_rows(adapter, adapter_folder, base) if adapter and adapter_folder else []
@@ -153,7 +155,9 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
     for module, update in updates.items():
         factors = map(_open_array, (update.down, update.up))
         changed |= {f"{module}.{name}": factor for name, factor in zip(FACTORS, factors, strict=True)}
-    shards = {name: str(tensor.path.absolute()) for name, tensor in stored.items()}
+    shards = {name: str(path.absolute()) for name, path in _locate_tensors(original).items()}
+    # This hides the scales of FP8 weights that are replaced.
+    shards |= {scales: CHANGED_WEIGHTS for name in changed if (scales := name + SCALES_SUFFIX) in shards}
     # If the head is tied, this also hides a copy of the old embedding that the base may store as its head.
     shards |= dict.fromkeys([*changed, HEAD] if is_tied else changed, CHANGED_WEIGHTS)
     vocab_size = max(stored[embedding].shape[0], new_ids.stop)
@@ -165,6 +169,12 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
         SUMMARY: [msgspec.json.encode(extension)],
     }
     write_files(folder, {**files, CHANGED_WEIGHTS: encode_safetensors(changed, {})})
+
+
+def _locate_tensors(tensors: Mapping[str, FileTensor]) -> dict[str, Path]:
+    """Return the file of each tensor, and of the scales of each FP8 tensor."""
+    scaled = {name + SCALES_SUFFIX: item.scales for name, item in tensors.items() if isinstance(item, ScaledTensor)}
+    return {name: tensor.path for name, tensor in {**tensors, **scaled}.items()}
 
 
 def _summarize(adapter: Adapter | None, weights: list[str], *, has_new_tokens: bool, tied: str | None) -> Extension:

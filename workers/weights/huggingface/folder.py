@@ -12,19 +12,21 @@ from workers.common.storage.replays import list_reports, summarize_verification
 from workers.numerics.averaging import DECAY_KEY
 from workers.weights.dtypes import ExportDtype, cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors
+from workers.weights.huggingface.copies import open_copies
 from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
 from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata
-from workers.weights.huggingface.multimodal import is_multimodal, open_copies
+from workers.weights.huggingface.multimodal import is_multimodal
 from workers.weights.huggingface.rounding import estimate_kept_fraction
 from workers.weights.huggingface.special_tokens import align_special_tokens
+from workers.weights.pretrained.fp8 import drop_quantization
 from workers.weights.reading import explain_errors, hash_weights, measure_weights, read_weights
 
 FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
 """An adapter folder has no config.json, so that transformers fails without peft instead of ignoring the adapter."""
 MAX_NAMED = 3
 MIN_KEPT_FRACTION = 0.8
-UNROUNDED = (".linear_attn.A_log", ".linear_attn.norm.weight")
-"""Suffixes of the weights that published Qwen3.5 checkpoints keep in float32."""
+UNROUNDED = (".linear_attn.A_log", ".linear_attn.norm.weight", ".e_score_correction_bias")
+"""Suffixes of the weights that published Qwen3.5, DeepSeek and GLM checkpoints keep in float32."""
 
 
 def encode_folder(
@@ -44,8 +46,9 @@ def encode_folder(
     convert = _build_adapter if format == "peft" else _build_model
     tensors, config = convert(weights.open_cell(weights.index.networks[weights.index.main]), metadata)
     if format == "hf":
-        config = _set_dtype(config, cast_weights(tensors, dtype))
-        tensors = {**open_copies(storage, job, metadata.copied), **tensors}
+        config = _set_dtype(drop_quantization(config), cast_weights(tensors, dtype))
+        tables = {name: tensors[source] for name, source in metadata.shared_tables.items()}
+        tensors = {**open_copies(storage, job, metadata.copied), **tables, **tensors}
     config_name, weights_name = FILE_NAMES[format]
     small = metadata.files | {config_name: encode_json(config)}
     if not metadata.base:  # not when the files are stored, so that it also applies to jobs of earlier releases
@@ -75,7 +78,13 @@ def check_rounding(storage: Storage, checkpoint: Checkpoint, format: ModelFormat
 def measure_folder(storage: Storage, checkpoint: Checkpoint) -> int:
     """Return an upper bound on the bytes of tensor data in a folder."""
     metadata = load_metadata(storage, checkpoint.manifest["job"])
-    return measure_weights(checkpoint) + (sum(spec.nbytes for spec in metadata.copied.values()) if metadata else 0)
+    size = measure_weights(checkpoint)
+    if metadata is None:
+        return size
+    if metadata.shared_tables:
+        table = TensorSpec("float32", (metadata.config["vocab_size"], metadata.config["hidden_size"]))
+        size += len(metadata.shared_tables) * table.nbytes
+    return size + sum(spec.nbytes for spec in metadata.copied.values())
 
 
 def _encode_record(

@@ -19,10 +19,13 @@ from workers.common.storage import lineage
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json
+from workers.weights.huggingface import prediction
+from workers.weights.huggingface.copies import select_copies, store_copies
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import Alpha, find_modules, map_saved_weights
-from workers.weights.huggingface.multimodal import find_copied_tensors, is_multimodal, store_copies
+from workers.weights.huggingface.multimodal import COPIED_PREFIXES, is_multimodal
 from workers.weights.huggingface.rounding import sample_initial_weights
+from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
 from workers.weights.pretrained.tying import HEAD, check_tied_head
 
@@ -78,6 +81,8 @@ class ModelMetadata:
     initial: dict[str, bytes] = field(default_factory=dict)
     """Samples of the trained weights before training, which show what rounding removes."""
     lora_dropout: float = 0.0
+    shared_tables: dict[str, str] = field(default_factory=dict)
+    """Further names under which a model export repeats its embedding or output head, with the name of that weight."""
 
     def list_formats(self) -> list[ModelFormat]:
         """Return the formats in which the model can be exported."""
@@ -122,7 +127,7 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     alpha = _resolve_alpha(declared.lora_alpha, modules)
     digest = None if declared.data_digest is None else str(declared.data_digest)
     if declared.base is None:
-        return _resolve_without_base(declared, digest, alpha)
+        return _resolve_without_base(declared, names, digest, alpha)
     if declared.tokenizer is not None:
         raise ProgramError(Reason.of("export_two_tokenizers"))
     folder, base, revision = declared.locate_base()
@@ -139,14 +144,29 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     changes += sorted(name for name in changed if not find_modules([name]) and name not in saved)
     files = _build_generation_config(folder, config, declared.stop_tokens)
     files |= _build_tokenizer_files(folder, declared.chat_template, has_base=True)
-    copied = find_copied_tensors(folder, names)
-    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules, copied)
+    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules)
     metadata = replace(metadata, lora_dropout=_check_dropout(declared.lora_dropout))
-    return PendingMetadata(metadata, folder, changed=tuple(changed))
+    return PendingMetadata(_complete_model(metadata, declared, names), folder, changed=tuple(changed))
+
+
+def _complete_model(metadata: ModelMetadata, declared: HuggingFace, names: Collection[str]) -> ModelMetadata:
+    """Add the tensors that a model export needs besides the program's weights, `names`, and count its MTP layers."""
+    config = metadata.config
+    may_predict = prediction.may_have_layers(config, names)
+    if not (may_predict or is_multimodal(names)):
+        return metadata
+    folder = None if declared.base is None else declared.locate_base()[0]
+    stored = index_weights([folder]) if folder and any(folder.glob("[!.]*.safetensors")) else {}
+    if is_multimodal(names):
+        return replace(metadata, copied=select_copies(stored, COPIED_PREFIXES, names))
+    layers = prediction.select_layers(config, declared.config, [*names, *stored])
+    tables = prediction.map_shared_tables(layers, names)
+    copied = select_copies(stored, tuple(layers), {*names, *tables})
+    return replace(metadata, config=prediction.set_count(config, len(layers)), copied=copied, shared_tables=tables)
 
 
 def _resolve_without_base(
-    declared: HuggingFace, digest: str | None, alpha: float | dict[str, float] | None
+    declared: HuggingFace, names: Collection[str], digest: str | None, alpha: float | dict[str, float] | None
 ) -> PendingMetadata:
     config = _convert_overrides(declared)
     if "model_type" not in config:
@@ -157,7 +177,8 @@ def _resolve_without_base(
         if not any((folder / name).is_file() for name in TOKENIZER_FILES):
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
         files |= _build_tokenizer_files(folder, declared.chat_template, has_base=False)
-    return PendingMetadata(ModelMetadata("", None, config, digest, alpha, ("config",), files), folder)
+    metadata = ModelMetadata("", None, config, digest, alpha, ("config",), files)
+    return PendingMetadata(_complete_model(metadata, declared, names), folder)
 
 
 def _resolve_alpha(alpha: Alpha | None, modules: Sequence[str]) -> float | dict[str, float] | None:

@@ -9,6 +9,7 @@ import msgspec
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.weights.pretrained.formats import index_file, refuse_lfs_pointer
+from workers.weights.pretrained.fp8 import apply_scales
 from workers.weights.pretrained.tensors import FileTensor
 
 FOLDER_PATTERNS = (
@@ -39,11 +40,11 @@ def index_weights(paths: Iterable[Path]) -> dict[str, FileTensor]:
                 first = tensors[name].path
                 second = tensor.path
                 raise ProgramError(Reason.of("weights_duplicate", name=name, first=first, second=second))
+        return apply_scales(tensors)
     except PermissionError as error:  # safetensors creates files that only their owner can read
         raise ProgramError(Reason.of("weights_denied", path=error.filename)) from error
     except OSError as error:
         raise ProgramError(Reason.of("weights_unreadable", path=error.filename, why=error.strerror)) from error
-    return tensors
 
 
 def _list_tensors(path: Path) -> Iterator[tuple[str, FileTensor]]:

@@ -10,6 +10,7 @@ import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.weights.pretrained.fp8 import FP8
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor, make_truncation_error
 
 MAX_HEADER_BYTES = 100_000_000
@@ -19,6 +20,7 @@ SAFETENSORS_TYPES = {
     "BF16": "bfloat16",
     **{f"{kind[0].upper()}{bits}": f"{kind}{bits}" for kind in ("float", "int", "uint") for bits in (8, 16, 32, 64)},
 }
+ITEM_BYTES = {FP8: 1, **{name: kind.itemsize for name, kind in STORAGE_TYPES.items()}}
 CRC_MARK = b"crc_num"
 CRC_BYTES = 17
 """The trailer that `save_checkpoint(crc_check=True)` appends."""
@@ -72,9 +74,8 @@ def refuse_lfs_pointer(path: Path, head: bytes) -> None:
 
 def _check_sizes(tensors: dict[str, FileTensor]) -> None:
     for name, tensor in tensors.items():
-        size = sum(length for _, length in tensor.extents)
-        if tensor.dtype in STORAGE_TYPES and size != prod(tensor.shape) * STORAGE_TYPES[tensor.dtype].itemsize:
-            raise ValueError(f"{name} has {size} bytes for {tensor.dtype} of shape {tensor.shape}")
+        if tensor.dtype in ITEM_BYTES and tensor.nbytes != prod(tensor.shape) * ITEM_BYTES[tensor.dtype]:
+            raise ValueError(f"{name} has {tensor.nbytes} bytes for {tensor.dtype} of shape {tensor.shape}")
 
 
 def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, FileTensor]:

@@ -3,8 +3,10 @@
 Files are read instead of mapped, because mapped pages count toward a rank's resident memory.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from io import FileIO
 from math import prod
 from pathlib import Path
@@ -24,6 +26,8 @@ STORAGE_TYPES: dict[str, np.dtype[Any]] = {
     **{f"{kind}{bits}": np.dtype(f"{kind}{bits}") for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
 }
 """The NumPy type in which each supported dtype is read."""
+Read = Callable[[int, memoryview], None]
+"""Fills a buffer with the bytes of a tensor from a position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,14 +40,19 @@ class FileTensor:
     extents: tuple[tuple[int, int], ...]
     """File offsets and lengths in bytes. A .ckpt file splits a large tensor into several records."""
 
+    @property
+    def nbytes(self) -> int:
+        """The size of the values."""
+        return sum(length for _, length in self.extents)
+
     def read_chunks(self) -> Iterator[memoryview]:
         """Yield the stored bytes. Each chunk is valid until the next is requested."""
-        size = sum(length for _, length in self.extents)
+        size = self.nbytes
         buffer = memoryview(bytearray(BUFFER_BYTES))
-        with FileIO(self.path) as file:
+        with self._open() as read:
             for position in range(0, size, BUFFER_BYTES):
                 chunk = buffer[: size - position]
-                self._read_range(file, position, chunk)
+                read(position, chunk)
                 yield chunk
 
     def read_into(self, out: NDArray[Any], axis: int = 0, offset: int = 0) -> None:
@@ -58,14 +67,19 @@ class FileTensor:
         width = min(rows.shape[1], BUFFER_BYTES // kind.itemsize)
         height = min(len(rows), BUFFER_BYTES // kind.itemsize // width)
         buffer = np.empty((height, width), kind)
-        with FileIO(self.path) as file:
+        with self._open() as read:
             for top in range(0, len(rows), height):
                 for left in range(0, rows.shape[1], width):
                     target = rows[top : top + height, left : left + width]
                     tile = buffer[: target.shape[0], : target.shape[1]]
                     for index, row in enumerate(tile, top):
-                        self._read_range(file, (index * stride + start + left) * kind.itemsize, row.data.cast("B"))
+                        read((index * stride + start + left) * kind.itemsize, row.data.cast("B"))
                     self._convert(tile, target)
+
+    @contextmanager
+    def _open(self) -> Iterator[Read]:
+        with FileIO(self.path) as file:
+            yield partial(self._read_range, file)
 
     def _convert(self, tile: NDArray[Any], target: NDArray[Any]) -> None:
         if self.dtype != "bfloat16":
