@@ -20,7 +20,10 @@ IGNORED = -100
 
 
 class PredictingDecoder(Decoder):
-    """In training, returns the positions, the final hidden states, and those of each prediction layer."""
+    """Returns the positions, the final hidden states, and those of each prediction layer.
+
+    Evaluation computes them too, because a pipeline needs the same calls in every pass.
+    """
 
     def __init__(self, root: Scope, table: Sequence[Parameter], lengths: Sequence[int]) -> None:
         super().__init__(root, table, lengths)
@@ -41,8 +44,6 @@ class PredictingDecoder(Decoder):
         return [*super().list_blocks(), *self.prediction_inputs, *self.prediction_layers, *self.prediction_norms]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Any:
-        if not self.training:
-            return super().construct(ids, positions, loads)
         documents = ascend.find_documents(positions, self.has_padding) if self.is_ascend else None
         hidden = [super().construct(ids, positions, loads)]
         mask = documents or self.create_masks(positions)[None]
@@ -89,8 +90,6 @@ class PredictionLoss(nn.Cell):  # type: ignore[misc]
         self.cat = mint.cat if ascend.has_ascend_operators(ctx) else ops.cat
 
     def construct(self, outputs: Any, labels: Tensor) -> Any:
-        if not self.training:
-            return self.loss(outputs, labels)
         positions, hidden, *predicted = outputs
         total, count = self.loss(hidden, labels)
         is_last = roll_left(positions, self.cat) == 0  # in its document or sample
@@ -111,6 +110,6 @@ class PredictionTerm(nn.Cell):  # type: ignore[misc]
 
     def construct(self, losses: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
         total, count = (sum(each[1:], each[0]) for each in zip(*losses, strict=True))
-        if labels := float(count.asnumpy()):
+        if self.training and (labels := float(count.asnumpy())):
             self.ctx.metric("mtp_loss", float(total.asnumpy()) / labels, labels)
         return (total - ops.stop_gradient(total)) * (self.weight / len(losses))
