@@ -4,7 +4,8 @@
 A draw selects the sizes, options, layout and file format, and supervised fine-tuning, DPO or pretraining. transformers
 computes each step on the job's own weights; multi-token prediction uses its `MtpLayer` and the paper's loss. A
 tensor's error is relative to its norm plus a thousandth of the norm of all gradients. The updates include the routers'
-bias, whose reference counts the choices of transformers' routers.
+bias, whose reference counts the choices of transformers' routers. TeleChat3's reference is transformers' Llama with the
+YaRN coefficient of its makers' port (`tests/numerics/finetune/missing_families.py`).
 
 **Hashes.** A tiny DeepSeek pretrains with multi-token prediction. Tensor parallelism divides its heads and its experts.
 The disturbed run changes from tensor to pipeline to data parallelism, and then loses a rank.
@@ -13,6 +14,7 @@ The disturbed run changes from tensor to pipeline to data parallelism, and then 
 chooses 2 of 16 experts from 2 of 4 groups, without an auxiliary loss. A second job has a frozen bias.
 """
 
+import itertools
 import math
 import sys
 from collections.abc import Sequence
@@ -22,7 +24,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.pretraining.experts import MAX_IDLE_FRACTION, STEPS, find_idle_fraction, pretrain_and_route
 from benchmarks.report import Json, Report, create_parser
 from tests.numerics.finetune.deepseek import describe_job
-from tests.numerics.finetune.draws import ARCHITECTURES, make_draw
+from tests.numerics.finetune.draws import ARCHITECTURES, make_draw, select_family
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.runs import train
 from workers.recipes.finetune import FOLDER
@@ -48,8 +50,8 @@ def check_gradients(report: Report, families: Sequence[str]) -> None:
     with start_reference() as reference:
         for family in families:
             errors = []
-            for number in range(DRAWS):
-                draw = make_draw(list(ARCHITECTURES).index(family) + number * len(ARCHITECTURES))
+            seeds = (seed for seed in itertools.count() if select_family(seed) == family)
+            for draw in map(make_draw, itertools.islice(seeds, DRAWS)):
                 with TemporaryDirectory(prefix="muster-deepseek-") as folder:
                     found = measure_errors(reference, draw, Path(folder), math.inf)
                 errors += [(error, name, draw.seed) for name, error in found.items()]

@@ -13,7 +13,8 @@ FIXTURES = Path(__file__).with_name("finetune")
 
 
 def test_no_compiled_block_of_any_family_calls_a_cell_with_bprop_twice(tmp_path):
-    models = [name if (FIXTURES / name).is_dir() else name.removesuffix("_text") for name in FAMILIES]
+    distinct = (name for name in FAMILIES if name not in ("kimi_k2", "telechat3"))  # the cells of DeepSeek and Llama
+    models = [name if (FIXTURES / name).is_dir() else name.removesuffix("_text") for name in distinct]
     run_module("tests.numerics.recipe_repeats", *models, folder=tmp_path)
     found = json.loads((tmp_path / "found.json").read_text())
     assert {model: calls["repeated"] for model, calls in found.items()} == {model: [] for model in models}

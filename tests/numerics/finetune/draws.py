@@ -16,6 +16,7 @@ ARCHITECTURES = {
     "glm4": "Glm4ForCausalLM",
     "glm4_moe": "Glm4MoeForCausalLM",
     "glm4_moe_lite": "Glm4MoeLiteForCausalLM",
+    "telechat3": "TeleChat3ForCausalLM",
 }
 LATENT = ("deepseek_v3", "glm4_moe_lite")
 BIASED_ROUTING = (*LATENT, "glm4_moe")
@@ -66,9 +67,16 @@ class Draw:
         return 2 if self.spec["layout"] else 1
 
 
+def select_family(seed: int) -> str:
+    """TeleChat3 differs from Llama only in RoPE, so the two take turns."""
+    families = [name for name in ARCHITECTURES if name != "telechat3"]
+    turn, index = divmod(seed, len(families))
+    return "telechat3" if families[index] == "llama" and turn % 2 else families[index]
+
+
 def make_draw(seed: int) -> Draw:
     rng = random.Random(seed)
-    family = list(ARCHITECTURES)[seed % len(ARCHITECTURES)]
+    family = select_family(seed)
     is_dpo = rng.random() < 0.25
     config = draw_config(rng, family)
     length = rng.choice([config["head_dim"], config["hidden_size"], 64, 64, 128, 136, 300, 520])
@@ -103,7 +111,7 @@ def draw_config(rng: random.Random, family: str) -> dict:
     sizes = rng.choice(SIZE_POOLS)
     heads, groups = rng.choice([(1, 1), (2, 2), (2, 2), (4, 4), (2, 1), (4, 1), (4, 2), (6, 3), (3, 3)])
     hidden = rng.choice(sizes)
-    if family in ("llama", "gemma3_text") and hidden % heads:  # transformers refuses this
+    if family in ("llama", "telechat3", "gemma3_text") and hidden % heads:  # transformers refuses this
         hidden *= heads
     config = {
         "model_type": family,
@@ -122,11 +130,11 @@ def draw_config(rng: random.Random, family: str) -> dict:
         "bos_token_id": 1,
         "eos_token_id": 2,
         "rope_theta": rng.choice([100.0, 1e4, 1e6]),
-        "rope_scaling": draw_rope(rng),
+        "rope_scaling": draw_rope(rng, family),
     }
     if family not in ("qwen2", "mistral"):
         config["attention_bias"] = rng.random() < 0.5
-    if family == "llama":
+    if family in ("llama", "telechat3"):
         config["mlp_bias"] = rng.random() < 0.5
     if family.startswith("qwen3_5"):
         config |= draw_delta_net(rng, config, sizes)
@@ -143,11 +151,13 @@ def draw_config(rng: random.Random, family: str) -> dict:
     return config | draw_windows(rng, config)
 
 
-def draw_rope(rng: random.Random) -> dict | None:
+def draw_rope(rng: random.Random, family: str) -> dict | None:
     context = {"original_max_position_embeddings": 64}
     llama3 = context | {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
     yarn = context | {"rope_type": "yarn", "factor": 16.0}
     tuned = yarn | {"beta_fast": 8.0, "beta_slow": 2.0, "mscale": 1.0, "mscale_all_dim": 0.5}
+    if family == "telechat3":
+        return rng.choice([yarn, yarn, tuned, yarn | {"attention_factor": 1.5}]) | {"rope_type": "telechat3-yarn"}
     return rng.choice([None, None, {"rope_type": "linear", "factor": 2.0}, llama3, yarn, tuned])
 
 

@@ -15,6 +15,7 @@ from transformers.masking_utils import create_causal_mask
 from transformers.modeling_layers import MtpLayer
 from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss_func
 
+from tests.numerics.finetune import missing_families
 from tests.numerics.finetune.draws import BIASED_ROUTING, END_TOKEN, Draw
 
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
@@ -28,6 +29,7 @@ EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
 IGNORED = -100
 BIAS = "e_score_correction_bias"
 Tensors = dict[str, torch.Tensor]
+missing_families.register()
 
 
 def write_model(folder: Path, draw: Draw) -> None:

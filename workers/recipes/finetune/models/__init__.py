@@ -23,6 +23,8 @@ MODULES = (
     "glm4",
     "glm4_moe",
     "glm4_moe_lite",
+    "kimi_k2",
+    "telechat3",
 )
 """The modules of this package that define a `FAMILY`."""
 FAMILIES: dict[str, Family] = {

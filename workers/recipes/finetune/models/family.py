@@ -111,6 +111,7 @@ class Family:
     read_delta_net: Callable[[Mapping[str, Any], Mapping[str, Any]], DeltaNetConfig | None] = lambda *_: None
     """Takes config.json and the job's overrides."""
     read_latent: Callable[[Mapping[str, Any]], LatentConfig | None] = lambda _: None
+    read_rope: Callable[[Mapping[str, Any]], dict[str, Any]] = read_rope
     read_window: Callable[[Mapping[str, Any]], Window] = lambda _: (None, ())
     create_network: Callable[[Any, Sequence[Any], Sequence[int]], Any] = create_decoder
 
@@ -158,7 +159,7 @@ class Family:
         if self.splits_rope:
             check_split_scaling(config)
         [rotary_dim] = {read_rotary_dim(each, config["head_dim"], PARTIAL in self.defaults) for each in kinds}
-        ropes = {"rope": read_rope(kinds[0]), "sliding_rope": read_rope(kinds[1]), "rotary_dim": rotary_dim}
+        ropes = {"rope": self.read_rope(kinds[0]), "sliding_rope": self.read_rope(kinds[1]), "rotary_dim": rotary_dim}
         require_integer(f"config.json: {self.attention_scalar}", config.get(self.attention_scalar))
         scale = config[self.attention_scalar] ** -0.5
         delta_net = self.read_delta_net(config, overrides)
@@ -186,7 +187,7 @@ class Family:
         require_choice("config.json: per_layer_config", config.get("per_layer_config") or None, [None])
         code = config.get("auto_map")
         model_class = str(code.get("AutoModelForCausalLM")) if isinstance(code, Mapping) else ""
-        is_published = self.has_published_code and model_class.endswith(f".{self.architecture}")
+        is_published = self.has_published_code and model_class.lower().endswith(f".{self.architecture.lower()}")
         require_choice("config.json: auto_map", None if is_published else code, [None])
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
         for name, supported in {**FIXED, **self.fixed, **own}.items():

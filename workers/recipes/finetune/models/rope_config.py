@@ -125,7 +125,7 @@ def read_rotary_dim(config: Mapping[str, Any], head_dim: int, may_be_partial: bo
     return size
 
 
-def read_yarn(where: str, values: Mapping[str, Any]) -> dict[str, Any]:
+def read_yarn(where: str, values: Mapping[str, Any], slope: float = 0.1) -> dict[str, Any]:
     """Return the parameters of YaRN (arXiv:2309.00071), with the paper's defaults."""
 
     def read(name: str, default: float | None = None) -> float:
@@ -133,7 +133,7 @@ def read_yarn(where: str, values: Mapping[str, Any]) -> dict[str, Any]:
 
     rope = {name: read(name) for name in ("rope_theta", "factor", CONTEXT)}
     rope |= {"beta_fast": read("beta_fast", 32), "beta_slow": read("beta_slow", 1)}
-    growth = 0.1 * math.log(max(rope["factor"], 1))
+    growth = slope * math.log(max(rope["factor"], 1))
     mscales = (read("mscale", 0), read("mscale_all_dim", 0))
     scale = (1 + growth * mscales[0]) / (1 + growth * mscales[1]) if all(mscales) else 1 + growth
     return {"rope_type": "yarn", **rope, "attention_factor": read("attention_factor", scale)}
