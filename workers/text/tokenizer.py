@@ -51,7 +51,7 @@ class Tokenizer:
 
     def __init__(self, folder: Path | None, *, parses_special_tokens: bool = True) -> None:
         if folder is None or not (folder / "tokenizer.json").is_file():
-            raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
+            raise ProgramError(_explain_missing_tokenizer(folder))
         self._folder = folder
         path = folder / "tokenizer.json"
         library = import_library("tokenizers")
@@ -184,6 +184,14 @@ class Tokenizer:
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of token ids, including special tokens."""
         return str(self._backend.decode(ids, skip_special_tokens=False))
+
+
+def _explain_missing_tokenizer(folder: Path | None) -> Reason:
+    """Distinguish a tokenizer that is the model's own code, whose `save_pretrained` writes no tokenizer.json."""
+    if folder and "auto_map" in _read_config(folder / "tokenizer_config.json"):
+        for path in sorted(folder.glob("*.model")):
+            return Reason.of("text_tokenizer_code", folder=str(folder), file=path.name)
+    return Reason.of("text_no_tokenizer", folder=str(folder))
 
 
 def _split_segments(chunks: Iterable[str]) -> Iterator[str]:

@@ -99,6 +99,15 @@ def test_the_thinking_switch_of_deepseek_is_set(model):
         ChatTokenizer(model, thinks=True)
 
 
+def test_a_tokenizer_that_is_code_is_named(model):
+    (model / "tokenizer.json").rename(model / "tiktoken.model")
+    with pytest.raises(ProgramError, match=pattern("text_no_tokenizer")):
+        render(model, chat("a", "b"))
+    (model / "tokenizer_config.json").write_text('{"auto_map": {"AutoTokenizer": ["tokenization_a.A", null]}}')
+    with pytest.raises(ProgramError, match=pattern("text_tokenizer_code", file="tiktoken.model")):
+        render(model, chat("a", "b"))
+
+
 @pytest.mark.endurance
 @pytest.mark.parametrize("name", ["glm4moe", "glm4_7", "deepseekv3", "deepseekv3_v2", "deepseekv3_v4", "deepseekv3_v5"])
 def test_published_templates_give_the_tokens_and_masks_of_trl(model, name):
