@@ -26,7 +26,7 @@ from workers.weights.pretrained.files import index_weights
 from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
-EXPERTS = ("separate-experts", "text-only")
+EXPERTS = ("separate-experts", "text-only", "latent")
 
 
 @pytest.fixture(scope="module")

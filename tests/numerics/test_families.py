@@ -11,15 +11,22 @@ import shutil
 import numpy as np
 import pytest
 
+from tests.messages import has_code, pattern
 from tests.numerics.finetune import deepseek
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
 from tests.numerics.forked import run_module
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.runs import train
-from tests.numerics.test_export import slow
+from tests.numerics.test_adapters import export_both
+from tests.numerics.test_dpo import list_values
+from tests.numerics.test_export import open_checkpoint, slow
 from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
 from tests.repeats import LOCAL
 from tests.sampling import draw_seeds, session_seed
+from tests.unit.workers.test_adapters import read_tensor
+from workers.common.errors import ExportError
+from workers.weights.huggingface.folder import encode_folder
+from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
 MODELS = sorted(file.parent.name for file in FIXTURES.glob("*/config.json"))
@@ -75,6 +82,48 @@ def test_many_draws_match_transformers(reference, tmp_path, seed):
 def test_other_modes_match_transformers(reference, tmp_path, seed, spec, tolerance):
     """The seeds are fixed, because rounding to fp16 often selects another expert."""
     check_draw(reference, seed, tmp_path, tolerance, **spec)
+
+
+@pytest.mark.parametrize(
+    ("model", "ranks"),
+    [
+        pytest.param("deepseek_v3", 1, marks=pytest.mark.sample(1, group="continued experts")),
+        pytest.param("qwen3", 1, marks=pytest.mark.endurance),
+        *(
+            pytest.param(model, 2, marks=pytest.mark.endurance)
+            for model in ("deepseek_v3", "glm4", "glm4_moe", "glm4_moe_lite")
+        ),
+    ],
+)
+def test_a_fine_tune_of_fp8_weights_has_complete_exports(reference, tmp_path, model, ranks):
+    """The base has the published format, with an MTP layer if its family has one, and gets a new token."""
+    reference("write_fp8_model", base := tmp_path / "model", model)
+    data = str(FIXTURES / "few_tokens.jsonl")
+    common = {"model": str(base), "data": data, "validation_data": data, "warmup": 0, "parts": 2}
+    params = common | LORA | {"add_tokens": "<new>"}
+    spec = {"epochs": 2, "shards": 1, "shard_batch": 2, "execution": "eager"}
+    run = train(PROGRAM, ranks, tmp_path, **describe_job(None, params, layout={"tensor": ranks}, **spec))
+    assert not has_code("\n".join(run.reports[0].notes), "weights_unused")
+    export_both(tmp_path)
+    initial, *_, final = list_values(run, "eval_loss")
+    assert final < initial - 0.01
+    assert reference("evaluate_fp8_exports", tmp_path, data) == pytest.approx([initial, final, final], abs=1e-5)
+    if ranks > 1:
+        params = common | {"adapter": str(tmp_path / "peft")}
+        continued = train(PROGRAM, 1, tmp_path / "continued", **describe_job(None, params, **spec))
+        assert list_values(continued, "eval_loss")[0] == pytest.approx(final, abs=1e-5)
+
+
+@pytest.mark.endurance
+def test_an_updated_bias_is_in_the_merged_model_and_refuses_an_adapter(tmp_path):
+    params = LORA | {"data": str(FIXTURES / "few_tokens.jsonl"), "bias_update_rate": 0.001}
+    train(PROGRAM, 1, tmp_path, **describe_job("glm4_moe", params, epochs=1, execution="eager"))
+    write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf", "bf16"))
+    name = "model.layers.1.mlp.gate.e_score_correction_bias"
+    change = read_tensor(tmp_path / "hf", name) - read_tensor(FIXTURES / "glm4_moe", name)
+    assert set(np.abs(change.astype(float)).round(6)) - {0} == {0.001}
+    with pytest.raises(ExportError, match=pattern("export_incomplete_adapter", names=name)):
+        encode_folder(*open_checkpoint(tmp_path), {}, "peft")
 
 
 def describe_family_job(model, params, **spec):

@@ -315,7 +315,7 @@ def test_sparse_and_linear_layers_follow_the_config():
         (QWEN3_5 | {"layer_types": [FULL] * 5}, {"config": {"full_attention_interval": 2}}, "full_attention_interval"),
         (QWEN3_5 | {"output_gate_type": "sigmoid"}, {}, "output_gate_type"),
         (QWEN3_5 | {"partial_rotary_factor": 2}, {}, "partial_rotary_factor"),
-        (WRAPPER | {"quantization_config": {"quant_method": "fp8"}}, {}, "quantization_config"),
+        (WRAPPER | {"quantization_config": {"quant_method": "awq"}}, {}, "quantization_config.quant_method"),
         (WRAPPER | {"text_config": None}, {}, "text_config"),
         (WRAPPER, {"config": {"text_config": {"rope_theta": 5}}}, "params.config.text_config"),
     ],
@@ -352,6 +352,20 @@ def test_large_logits_and_large_frozen_heads_are_chunked(params, rows, length, i
     assert settings.create_loss(ctx, read_params(**params), head, [length]) == is_chunked
 
 
-def test_a_quantized_model_is_refused_without_listing_its_modules():
-    with pytest.raises(ValueError, match="is 'fp8'; expected no value; use the unquantized model"):
-        read_config({"quantization_config": {"quant_method": "fp8", "modules_to_not_convert": ["lm_head"]}})
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("quant_method", method) for method in ("gptq", "awq", "compressed-tensors", "fbgemm_fp8", None)),
+        ("fmt", "e5m2"),
+        *(("weight_block_size", block) for block in (None, [128], [128, 0], [128.0, 128], ["128", "128"])),
+    ],
+    ids=str,
+)
+def test_only_block_scaled_fp8_is_accepted(name, value):
+    fp8 = {"quant_method": "fp8", "weight_block_size": [128, 128], "modules_to_not_convert": ["lm_head"]}
+    read_config({"quantization_config": fp8})
+    with pytest.raises(ValueError, match=f"config.json: quantization_config.{name} is .*unquantized model") as error:
+        read_config({"quantization_config": fp8 | {name: value}})
+    assert "lm_head" not in str(error.value)
+    with pytest.raises(ValueError, match=r"params\.config\.quantization_config is"):
+        read_config({}, config={"quantization_config": fp8})

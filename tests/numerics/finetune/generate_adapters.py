@@ -40,6 +40,8 @@ KINDS = {
     "separate-experts": ("qwen3_moe", {}),
     "text-only": ("qwen3_5_moe", {"target_modules": ["in_proj_qkv", "q_proj"], "target_parameters": EXPERTS}),
     "vision": ("qwen3_5_moe", {"target_modules": ["qkv", "out_proj"]}),
+    "latent": ("deepseek_v3", {"target_modules": ["q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "kv_b_proj", *MLP]}),
+    "fused": ("glm4", {"target_modules": "all-linear"}),
 }
 """The base model and the settings of each kind. `vocab_size` resizes the base first."""
 GENERATION_CONFIGS = [

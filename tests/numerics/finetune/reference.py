@@ -17,6 +17,7 @@ from peft import PeftModel
 from transformers import logging
 
 from tests.numerics.finetune.draws import STEPS, Draw, make_draw
+from tests.numerics.finetune.reference_fp8 import evaluate_fp8_exports, write_fp8_model
 from tests.numerics.finetune.reference_model import (
     BIAS,
     ReferenceModel,
@@ -190,7 +191,8 @@ def main() -> None:
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     torch.set_num_threads(1)
-    functions = {each.__name__: each for each in (write_draw, compare_draw, compute_logits)}
+    served = write_draw, compare_draw, compute_logits, write_fp8_model, evaluate_fp8_exports
+    functions = {each.__name__: each for each in served}
     for line in sys.stdin:
         name, *arguments = json.loads(line)
         try:

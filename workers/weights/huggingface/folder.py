@@ -27,6 +27,8 @@ MAX_NAMED = 3
 MIN_KEPT_FRACTION = 0.8
 UNROUNDED = (".linear_attn.A_log", ".linear_attn.norm.weight", ".e_score_correction_bias")
 """Suffixes of the weights that published Qwen3.5, DeepSeek and GLM checkpoints keep in float32."""
+BUILT_IN = ("deepseek_v3",)
+"""Model types that are published with their own code, but that transformers implements too."""
 
 
 def encode_folder(
@@ -46,7 +48,7 @@ def encode_folder(
     convert = _build_adapter if format == "peft" else _build_model
     tensors, config = convert(weights.open_cell(weights.index.networks[weights.index.main]), metadata)
     if format == "hf":
-        config = _set_dtype(drop_quantization(config), cast_weights(tensors, dtype))
+        config = _set_dtype(_drop_remote_code(drop_quantization(config)), cast_weights(tensors, dtype))
         tables = {name: tensors[source] for name, source in metadata.shared_tables.items()}
         tensors = {**open_copies(storage, job, metadata.copied), **tables, **tensors}
     config_name, weights_name = FILE_NAMES[format]
@@ -115,6 +117,12 @@ def _build_model(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Js
     norms = [name.removesuffix(".running_var") for name in tensors if name.endswith(".running_var")]
     counters = {f"{name}.num_batches_tracked": zero for name in norms}
     return {**counters, **tensors}, metadata.config
+
+
+def _drop_remote_code(config: Json) -> Json:
+    """An export has no Python files, so `trust_remote_code` would fail to load the classes that `auto_map` names."""
+    is_built_in = config.get("model_type") in BUILT_IN
+    return {name: value for name, value in config.items() if not (is_built_in and name == "auto_map")}
 
 
 def _set_dtype(config: Json, tensors: Tensors) -> Json:

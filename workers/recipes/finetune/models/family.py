@@ -130,6 +130,7 @@ class Family:
         """Return the configuration with its defaults. Raises ValueError for anything unsupported."""
         config: dict[str, Any] = DEFAULTS | drop_nulls({**self.defaults, **given})
         config |= {name: config[alias] for name, alias in self.aliases.items() if alias in config}
+        _check_quantization(config.get("quantization_config"), params.config.get("quantization_config"))
         self._check_architecture(config)
         heads = config["num_attention_heads"]
         if latent := self.read_latent(config):
@@ -180,10 +181,6 @@ class Family:
         return count if select_prediction_weight(params) else 0
 
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
-        quantization = config.get("quantization_config")
-        expected = "no value; use the unquantized model"
-        method = quantization.get("quant_method", quantization) if isinstance(quantization, dict) else quantization
-        require(quantization is None, "config.json: quantization_config", method, expected)
         require_choice("config.json: per_layer_config", config.get("per_layer_config") or None, [None])
         code = config.get("auto_map")
         model_class = str(code.get("AutoModelForCausalLM")) if isinstance(code, Mapping) else ""
@@ -211,6 +208,24 @@ def _extend_experts(config: Config) -> Config:
         return config
     layers = (*config.experts.layers, *range(count, count + config.prediction_layers))
     return replace(config, experts=replace(config.experts, layers=layers))
+
+
+def _check_quantization(quantization: Any, override: Any) -> None:
+    """Accept block-scaled FP8 weights, which Muster reads as bfloat16."""
+    if quantization is None:
+        return
+    name = "config.json: quantization_config"
+    require(isinstance(quantization, Mapping), name, quantization, "a mapping")
+    remedy = "use the unquantized model"
+    method = quantization.get("quant_method")
+    require(method == "fp8", f"{name}.quant_method", method, f"'fp8'; {remedy}")
+    encoding = quantization.get("fmt", "e4m3")
+    require(encoding == "e4m3", f"{name}.fmt", encoding, f"'e4m3'; {remedy}")
+    block = quantization.get("weight_block_size")
+    is_block = isinstance(block, list) and len(block) == 2 and all(type(size) is int and size > 0 for size in block)
+    require(is_block, f"{name}.weight_block_size", block, f"two positive integers, such as [128, 128]; {remedy}")
+    expected = "no value, because the weights are read as the model's own config.json describes them"
+    require(override is None, "params.config.quantization_config", override, expected)
 
 
 def _check_bias_update(config: Config, params: Params) -> None:
