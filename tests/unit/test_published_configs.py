@@ -22,6 +22,7 @@ DEEPSEEK["auto_map"] = {
     "AutoConfig": "configuration_deepseek.DeepseekV3Config",
     "AutoModelForCausalLM": "modeling_deepseek.DeepseekV3ForCausalLM",
 }
+FP8 = {"activation_scheme": "dynamic", "fmt": "e4m3", "quant_method": "fp8", "weight_block_size": [128, 128]}
 MOONSHOT = DEEPSEEK | {"aux_loss_alpha": 0.001, "seq_aux": True, "pretraining_tp": 1}
 YARN = {"type": "yarn", "original_max_position_embeddings": 4096, "mscale": 1.0, "mscale_all_dim": 1.0, "beta_slow": 1}
 GLM = {"head_dim": 128, "partial_rotary_factor": 0.5, "attention_bias": True, "rope_scaling": None}
@@ -44,7 +45,7 @@ CONFIGS = {
         "DeepseekV3",
         (129280, 7168, 18432, 61, 128, 128, 163840, 10000),
         (256, 8, 2048, 1, 8, 4, 2.5, 3, 1),
-        DEEPSEEK | {"rope_scaling": YARN | {"factor": 40, "beta_fast": 32}},
+        DEEPSEEK | {"rope_scaling": YARN | {"factor": 40, "beta_fast": 32}, "quantization_config": FP8},
     ),
     "Moonlight-16B-A3B": describe(
         "deepseek_v3",
@@ -58,7 +59,7 @@ CONFIGS = {
         "DeepseekV3",
         (163840, 7168, 18432, 61, 64, 64, 131072, 5e4),
         (384, 8, 2048, 1, 1, 1, 2.827, 1, 0),
-        MOONSHOT | {"rope_scaling": YARN | {"factor": 32.0, "beta_fast": 1.0}},
+        MOONSHOT | {"rope_scaling": YARN | {"factor": 32.0, "beta_fast": 1.0}, "quantization_config": FP8},
     ),
     "GLM-4.5-Air": describe(
         "glm4_moe", "Glm4Moe", (151552, 4096, 10944, 46, 96, 8, 131072, 1e6), (128, 8, 1408, 1, 1, 1, 1.0, 1, 1), GLM
