@@ -175,11 +175,12 @@ def test_ranks_import_mindspore_themselves_if_it_starts_threads(tmp_path: Path, 
 
 
 USE_SCIPY = """
-import gc, sys
+import gc, inspect, sys
 from workers.rank.fork_server import PROGRAM, load
 
 load(PROGRAM)
 assert gc.isenabled() and "scipy" not in sys.modules
+assert sys.modules["mindspore"].__file__ in inspect.modulesbyfile
 tables = {name.split(".")[3] for name in sys.modules if name.startswith("mindspore.ops._op_impl.")}
 assert "cpu" in tables and "aicpu" not in tables, tables
 import numpy as np

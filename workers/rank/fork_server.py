@@ -7,6 +7,7 @@ operations, because a multithreaded process cannot fork safely.
 import contextlib
 import ctypes
 import importlib
+import inspect
 import os
 import selectors
 import signal
@@ -169,6 +170,9 @@ def load(kind: Kind) -> None:
             stack.enter_context(omitting_aicpu_operators())  # a rank with an accelerator imports MindSpore itself
         for name in (kind.entry, kind.loads):
             importlib.import_module(name)
+        if kind == PROGRAM:
+            # The first lookup of a code object's source resolves the paths of all modules, in 0.2 s of CPU time.
+            inspect.getmodule(load.__code__)
 
 
 def main() -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from workers.common.collector import freeze_imports
 from workers.common.error_text import format_traceback, log_error, summarize
 from workers.common.errors import (
     BadStep,
@@ -37,6 +38,7 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure, Lost
 from workers.compute.device.faults import attribute_to_device
+from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.compute.transport.hccl_library import set_socket_defaults
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
@@ -91,14 +93,16 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.update_report(state="importing", pid=os.getpid())
     if work.device == "npu":
         set_socket_defaults(work.listen)
-    from workers.collectives.links import listen  # after the first report, because these imports take seconds
-    from workers.collectives.memory import open_memory
-    from workers.compute.device.arrays import LINK
-    from workers.compute.internals.compiler import report_compilations
-    from workers.data.seeding import freeze_objects
-    from workers.numerics.flat_buffer import aligned_zeros
-    from workers.rank.preparation import prepare
-    from workers.rank.session import Session
+    # After the first report, because these imports take seconds in a rank that was not forked, as on an accelerator.
+    with freeze_imports(), deferring_scipy():
+        from workers.collectives.links import listen
+        from workers.collectives.memory import open_memory
+        from workers.compute.device.arrays import LINK
+        from workers.compute.internals.compiler import report_compilations
+        from workers.data.seeding import freeze_objects
+        from workers.numerics.flat_buffer import aligned_zeros
+        from workers.rank.preparation import prepare
+        from workers.rank.session import Session
 
     watch.lap("import")
     memory = open_memory()
