@@ -141,7 +141,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         omitted.update(item for item in items if item.nodeid == CURRENCY_TEST)
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
-    files = order_files(estimate_seconds(RECORDED, [item.nodeid for item in items]))
+    ray_files = {get_file(item.nodeid) for item in items if item.get_closest_marker("ray")}
+    files = order_files(estimate_seconds(RECORDED, [item.nodeid for item in items]), ray_files)
     items.sort(key=lambda item: files.index(get_file(item.nodeid)))
 
 

@@ -4,6 +4,7 @@ The plugin loads only if CANN is on the library path at startup, so pytest's own
 """
 
 import contextlib
+import gc
 import os
 import subprocess
 import sys
@@ -64,8 +65,11 @@ class Worker:
 
 
 def serve(connection, target, is_deterministic):
+    gc.disable()
     import mindspore as ms
 
+    gc.freeze()  # collections would traverse the imported objects again and again
+    gc.enable()
     if target:
         ms.set_device(target)
     if is_deterministic:
