@@ -139,7 +139,8 @@ class DeviceArray:
         return DeviceArray(_add(self.tensor, _get_tensor(other)))
 
     def __sub__(self, other: "Value") -> "DeviceArray":
-        return DeviceArray(_subtract(self.tensor, _get_tensor(other)))
+        subtract = mint.sub if get_target() == "Ascend" else _subtract  # CANN would compile `ops.Sub` for each shape
+        return DeviceArray(subtract(self.tensor, _get_tensor(other)))
 
     def __mul__(self, other: "Value") -> "DeviceArray":
         return DeviceArray(_multiply(self.tensor, _get_tensor(other)))

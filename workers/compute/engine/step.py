@@ -283,16 +283,22 @@ class Step(PassRunner):
         factor = self._find_factor(stats)
         if factor is None:  # an overflow
             return
-        for name, value in self.model.reduced_buffers.items():
-            view = self.model.views[name]
-            declared = self.model.program.buffers.get(name)
-            change = declared(value) if callable(declared) else value
-            view[...] = view + change if self.model.buffers[name] == "sum" else change
+        self._update_buffers()
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.reseed(self.sampling.seed, step, -1)
         began = time.perf_counter()
         self.model.apply(factor, observe_gradients)
         self.clock.apply += time.perf_counter() - began
+
+    def _update_buffers(self) -> None:
+        """Apply the reduced buffers. On an NPU, their downloads share one wait for the device."""
+        model = self.model
+        sums = [name for name in model.reduced_buffers if model.buffers[name] == "sum"]
+        with model.transfer.exchanging(sums, model.reduced_buffers) as views:
+            for name, value in model.reduced_buffers.items():
+                declared = model.program.buffers.get(name)
+                change = declared(value) if callable(declared) else value
+                views[name][...] = views[name] + change if model.buffers[name] == "sum" else change
 
     def _find_factor(self, stats: UpdateStats) -> np.float32 | None:
         """Return the factor that clips the gradients and removes Muster's loss scale, and update that scale.

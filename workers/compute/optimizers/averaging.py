@@ -7,12 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 import numpy as np
-from mindspore import Parameter, Tensor, float32, mint
+from mindspore import Parameter, Tensor, float32
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import DeviceArray, Value, make_full, make_tensor
-from workers.compute.device.interface import get_target
 from workers.compute.device.transfer import Transfer
 from workers.compute.optimizers.memory import allocate_like
 from workers.compute.optimizers.restriction import get_user_name
@@ -40,16 +39,11 @@ def update_averages(transfer: Transfer, names: Sequence[str], decay: float) -> N
             average[...] = weight
         elif isinstance(average, DeviceArray):
             assert isinstance(weight, DeviceArray)
-            average[...] = average + _subtract(weight, average) * rate
+            average[...] = average + (weight - average) * rate
         else:
             assert isinstance(weight, np.ndarray)
             assert isinstance(rate, np.ndarray)
             _update_on_host(average.reshape(-1), weight.reshape(-1), rate)
-
-
-def _subtract(left: DeviceArray, right: DeviceArray) -> DeviceArray:
-    """CANN would compile `ops.Sub` for each shape."""
-    return DeviceArray(mint.sub(left.tensor, right.tensor)) if get_target() == "Ascend" else left - right
 
 
 def _update_on_host(average: Array, weight: Array, rate: Array) -> None:
