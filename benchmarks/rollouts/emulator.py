@@ -18,9 +18,9 @@ MAX_MISMATCH = 1e-5
 LAYOUT_STEPS = 3
 TRANSPORTS = "host", "hccl"
 ALL_LINEAR = {"lora": 3, "lora_targets": "all-linear"}
-TRAINED = {"in full": {}, "LoRA on all projections": ALL_LINEAR}
-GOAL_MODELS = "llama", "mistral", "qwen3"
-OTHER_MODELS = "gemma3_text", "qwen3_moe", "qwen3_5_text"
+TRAINED = {"in full": {}, "with LoRA on all projections": ALL_LINEAR}
+MODEL_TYPES = [name for name in FAMILIES if "-" not in name]
+"""One fixture of each family. The others are variants, such as those with a sliding window."""
 
 
 def check_passes(report: Report) -> None:
@@ -34,7 +34,7 @@ def check_passes(report: Report) -> None:
 
         try:
             worker.call(start_runtime)
-            half = {(model, each): run(model, each, "bf16") for model in GOAL_MODELS + OTHER_MODELS for each in TRAINED}
+            half = {(model, each): run(model, each, "bf16") for model in MODEL_TYPES for each in TRAINED}
             exact = [run(model, each, "fp32") for model in FAMILIES for each in TRAINED]
         finally:
             worker.close()
@@ -42,13 +42,15 @@ def check_passes(report: Report) -> None:
         name = f"emulator, {model}, {trained}"
         report.row(f"{name}: launches of each layer", " ".join(map(str, found.layer_launches)), "", "")
         report.row(f"{name}: mismatch in bf16", f"{found.metrics['sampler_mismatch']:.1e}", "", "")
+    for model in MODEL_TYPES:
+        most = {trained: max(half[model, trained].layer_launches) for trained in TRAINED}
+        counts = ", ".join(f"{count} {trained}" for trained, count in most.items())
+        goal = f"emulator, {model}: at most {MAX_LAUNCHES} launches per layer"
+        report.goal(goal, counts, max(most.values()) <= MAX_LAUNCHES)
     runs = [*half.values(), *exact]
-    launches = max(max(found.layer_launches) for (model, _), found in half.items() if model in GOAL_MODELS)
     waits = max(found.token.synchronizations for found in runs)
     mismatch = max(found.metrics["sampler_mismatch"] for found in exact)
     compiled = sum(len(found.compiled_kernels) for found in runs)
-    models = ", ".join(GOAL_MODELS)
-    report.goal(f"emulator: at most {MAX_LAUNCHES} launches per layer ({models})", launches, launches <= MAX_LAUNCHES)
     report.goal(f"emulator: at most {MAX_WAITS} waits per token, in every family", waits, waits <= MAX_WAITS)
     report.goal(f"emulator: mismatch below {MAX_MISMATCH} in fp32", f"{mismatch:.1e}", mismatch < MAX_MISMATCH)
     report.goal("emulator: no kernel is compiled for each shape", compiled, compiled == 0)

@@ -32,8 +32,8 @@ LONG_PROMPT = [{"role": "user", "content": "why is the sky blue? " * 7}]
 PREFILL_CHUNK = 140
 ROWS = 4
 WIDER_AXES = {
-    r"[qkv]_proj|[qk]_norm|in_proj_(qkv|z)|conv1d|linear_attn.norm": (0, 8),
-    r"(o|out)_proj.weight": (1, 8),
+    r"[qkv]_proj|[qk]_norm|(q_b|kv_a|kv_b)_|in_proj_(qkv|z)|conv1d|linear_attn.norm": (0, 8),
+    r"(o|out|kv_b)_proj.weight": (1, 8),
     r"(gate|up)_proj(.weight)?$": (-2, 32),
     r"(gate|up)_proj.bias|down_proj(.weight)?$": (-1, 32),
 }
@@ -44,8 +44,10 @@ def widen_model(folder):
     """Give a fixture random weights whose heads and MLPs are within the limits of all fused kernels."""
     config = json.loads((folder / "config.json").read_bytes())
     fields = config.get("text_config", config)
-    for ending, factor in ("head_dim", 8), ("intermediate_size", 32):
+    for ending, factor in ("head_dim", 8), ("kv_lora_rank", 8), ("intermediate_size", 32):
         fields |= {name: value * factor for name, value in fields.items() if name.endswith(ending)}
+    if "norm_topk_prob" in fields:  # as in the published models, which therefore have two more launches
+        fields["norm_topk_prob"] = True
     with safe_open(folder / "model.safetensors", "numpy") as file:
         shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - it is no mapping
     for (name, shape), (pattern, (axis, factor)) in product(shapes.items(), WIDER_AXES.items()):
@@ -75,7 +77,7 @@ def run_rollouts(spec):
 
     `token` is the last decoding pass, and `training` the micro-batch. `held_bytes` stay allocated between two passes.
     """
-    with COMPARE_ONCE:
+    with COMPARE_ONCE, patch("workers.rank.preparation.blocks.store_cost_profile"):
         prepared = prepare(work_of(checked(read_spec(RECIPE) | spec, 1), RECIPE, 0, ""))
     step = prepared.step
     rollouts = step.feed.dataset

@@ -222,18 +222,26 @@ class AscendDeltaNet(GatedDeltaNet):
         """Return the queries, keys and values, which share one convolution."""
         features = self.queries, self.keys, self.values
         projected = cast(mint.cat([each.projection(x, shared) for each in features], 1), float32)
-        taps = mint.cat([each.kernel for each in features]).squeeze(1).transpose(0, 1).contiguous()
-        convolved = mint.nn.functional.silu(self.convolve(projected, taps, positions))
+        convolved = mint.nn.functional.silu(self.convolve(projected, self.join_kernels(), positions))
         parts = mint.split(convolved, [len(each.kernel) for each in features], 1)
         heads = [part.reshape((*positions.shape, -1, each.size)) for each, part in zip(features, parts, strict=True)]
         return [*map(self.scale_heads, heads, [each.norm for each in features])]
+
+    def join_kernels(self) -> Tensor:
+        """Return the weights of the convolution, with a row for each tap."""
+        kernels = [each.kernel for each in (self.queries, self.keys, self.values)]
+        return mint.cat(kernels).squeeze(1).transpose(0, 1).contiguous()
+
+    def create_gains(self, size: int, norm: float) -> Tensor:
+        """Return the weight with which RMSNorm gives an L2 norm."""
+        return mint.full((size,), norm / size**0.5, dtype=float32)
 
     def scale_heads(self, heads: Tensor, norm: float) -> Tensor:
         """Scale each head to an L2 norm, unless that is 0."""
         if not norm:
             return heads
         size = heads.shape[3]
-        return self.normalize(heads, mint.full((size,), norm / size**0.5, dtype=float32), L2_EPS / size)
+        return self.normalize(heads, self.create_gains(size, norm), L2_EPS / size)
 
     def compute_gates(self, x: Tensor, positions: Tensor, shared: Shared) -> list[Tensor]:
         """Return log α and β."""

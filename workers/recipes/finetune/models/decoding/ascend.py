@@ -1,18 +1,21 @@
 """Decoding on Ascend, where a pass costs its launches. No form waits for the device.
 
-Cells without a form, such as the experts, run the code that trains.
+Cells without a form, such as the routers, run the code that trains.
 """
 
 from collections.abc import Callable, Sequence
+from functools import cache as memoize
 from functools import partial
 from typing import Any
 
 import numpy as np
-from mindspore import Tensor, float32, mint, nn
+from mindspore import Tensor, float32, int64, mint, nn
 
 from ..ascend_delta_rule import ShiftedConvolution
-from ..decoder import GatedAttention
+from ..ascend_routing import TopChoices
+from ..decoder import DecoderLayer, GatedAttention, PostNormLayer, SparseLayer
 from ..delta_net import AscendDeltaNet
+from ..experts import AscendPartition, ExpertLinear
 from ..layers import HeadNorm, RMSNorm
 from ..linear import Linear, Shared, matmul_transposed
 from ..operators import cast
@@ -90,6 +93,22 @@ def _read(cell: Any, name: str, weight: Tensor, like: Tensor, offset: bool = Fal
     return _hold(cell, name, lambda: cast(weight + 1 if offset else weight, like.dtype))
 
 
+def _run_layer(cell: Any, x: Tensor, cache: AscendCache) -> Tensor:
+    """Run a `DecoderLayer`. Unlike `+`, `add_` takes a 16-bit term without a cast."""
+    x.add_(cell.self_attn(cell.input_layernorm(x), cache))
+    return x.add_(cell.mlp(cell.post_attention_layernorm(x)))
+
+
+def _run_post_norm_layer(cell: Any, x: Tensor, cache: AscendCache) -> Tensor:
+    x.add_(cell.post_attention_layernorm(cell.self_attn(cell.input_layernorm(x), cache)))
+    return x.add_(cell.post_feedforward_layernorm(cell.mlp(cell.pre_feedforward_layernorm(x))))
+
+
+def _run_sparse_layer(cell: Any, x: Tensor, cache: AscendCache) -> Tensor:
+    x.add_(cell.self_attn(cell.input_layernorm(x), cache))
+    return x.add_(cell.mlp(cell.post_attention_layernorm(x), None)[0])
+
+
 def _normalize_rows(cell: Any, x: Tensor) -> Tensor:
     return cell.normalize(x, _read(cell, "weight", cell.weight, x, cell.is_centered), cell.eps)
 
@@ -117,6 +136,29 @@ def _attend_with_gates(cell: Any, x: Tensor, cache: AscendCache, shared: Shared)
     queries, gates = mint.split(cell.q_proj(x, shared).reshape(len(x), -1, 2 * cell.size), cell.size, 2)
     heads = attend_to_cache(cell, queries.reshape(len(x), -1), x, cache, shared)
     return cell.o_proj((heads.reshape(gates.shape) * mint.sigmoid(gates)).reshape(heads.shape), shared)
+
+
+def _choose_top(cell: Any, probabilities: Tensor) -> list[Tensor]:
+    return [each[:, : cell.top_k] for each in mint.sort(probabilities, dim=1, descending=True, stable=True)]
+
+
+def _run_experts(cell: Any, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
+    """Run an `AscendPartition`. Without a gradient, one sort is enough, and one product weights and adds the rows."""
+    keys = cast(choices, float32).reshape(-1)
+    numbers = _hold(cell, "numbers", lambda: mint.arange(cell.first, cell.first + cell.count, dtype=float32))
+    groups = cast(mint.sum(keys.unsqueeze(1) == numbers, 0, dtype=float32), int64), cell.has_all
+    if cell.first:  # the choices of earlier partitions' experts come last
+        keys = keys.masked_fill(keys < cell.first, cell.first + cell.count)
+    sources = mint.sort(keys, stable=True)[1]
+    x = mint.index_select(x, 0, mint.div(sources, choices.shape[1], rounding_mode="floor"))
+    y = cell.down_proj(cell.glu(cell.gate_proj(x, *groups), cell.up_proj(x, *groups)), *groups)
+    by_choice = mint.empty_like(y).index_copy_(0, sources, y)  # each row is written once, so no order matters
+    return mint.bmm(weights.unsqueeze(1), by_choice.reshape((*choices.shape, -1))).squeeze(1)
+
+
+def _project_experts(cell: Any, x: Tensor, *groups: Any) -> Tensor:
+    y = cell.base(x, *groups)
+    return y.add_(cell.lora_b(cell.lora_a(x, *groups), *groups), alpha=cell.scale) if cell.scale else y
 
 
 def _convolve(cell: Any, x: Tensor, taps: Tensor, cache: AscendCache) -> Tensor:
@@ -150,6 +192,8 @@ class RecurrentDeltaRule(nn.Cell):  # type: ignore[misc]
 def _run_delta_net(rule: RecurrentDeltaRule, cell: Any, x: Tensor, cache: AscendCache, shared: Shared) -> Tensor:
     """Run an `AscendDeltaNet`: a prompt in chunks, as in training, and a single token by the recurrence."""
     rows, count = cache.shape
+    cell.join_kernels = _hold(cell, "kernels", lambda: memoize(cell.join_kernels))
+    cell.create_gains = _hold(cell, "gains", lambda: memoize(cell.create_gains))
     queries, keys, values = cell.compute_features(x, cache, shared)
     log_alpha, beta = _compute_gates(cell.gates, x, cache, shared)
     shape = rows * keys.shape[2], keys.shape[3], values.shape[2] // keys.shape[2], values.shape[3]
@@ -182,10 +226,16 @@ def create_forms(multiply: Any) -> Forms:
     """Return the forms, which take and return tensors. Only those of CPUs need `multiply`."""
     return {
         **COMMON_FORMS,
+        DecoderLayer: _run_layer,
+        PostNormLayer: _run_post_norm_layer,
+        SparseLayer: _run_sparse_layer,
         RMSNorm: _normalize_rows,
         HeadNorm: _normalize_heads,
         Linear: _project,
         GatedAttention: _attend_with_gates,
+        TopChoices: _choose_top,
+        AscendPartition: _run_experts,
+        ExpertLinear: _project_experts,
         ShiftedConvolution: _convolve,
         AscendDeltaNet: partial(_run_delta_net, RecurrentDeltaRule()),
     }
