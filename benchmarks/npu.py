@@ -52,6 +52,7 @@ from api.finetune.request import FinetuneRequest, build_spec, read_fields
 from benchmarks.emulated.conformance import report_conformance
 from benchmarks.emulated.counts import COLUMNS, Measurement, count_kernels, measure, report_counts
 from benchmarks.emulated.elasticity import run_kills, run_rescales
+from benchmarks.emulated.estimate import ATTENTION_GRADIENT
 from benchmarks.emulated.host import report_host
 from benchmarks.emulated.layouts import (
     SMALL_VOCABULARY,
@@ -59,7 +60,7 @@ from benchmarks.emulated.layouts import (
     report_layouts,
     report_tensor_parallelism,
 )
-from benchmarks.emulated.models import QWEN3, QWEN3_5, QWEN3_MOE
+from benchmarks.emulated.models import MOONLIGHT, MOONLIGHT_IN_GROUPS, QWEN3, QWEN3_5, QWEN3_MOE
 from benchmarks.emulated.training import LORA_RANK, STEPS, train
 from benchmarks.report import Report, create_parser
 from service.planning.layouts import choices
@@ -69,6 +70,7 @@ CHAT_LENGTHS = range(64, 193)
 CHAT_BATCHES = 4, 32
 """The default global batch size, and that of the NPU guide's job on one node."""
 MAX_KERNELS_PER_LAYER = 130
+MAX_DEEPSEEK_KERNELS = 180
 MAX_SYNCHRONIZATIONS = 6
 MIN_BF16_PERCENT = 99
 MAX_MEMORY_RATIO = 1.3
@@ -131,6 +133,23 @@ def report_experts(report: Report) -> None:
     report.goal(f"128 experts launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
 
 
+def report_deepseek(report: Report) -> None:
+    """Measure latent attention with sigmoid routing, and repeat the shallower run with fewer experts."""
+    for model in MOONLIGHT, MOONLIGHT_IN_GROUPS:
+        measured = measure(model, LENGTHS[-1])
+        counts = report_counts(report, model.name, measured)
+        kernels = counts.kernels_per_layer
+        goal = f"{model.name}: kernels per layer at most {MAX_DEEPSEEK_KERNELS}"
+        report.goal(goal, kernels, kernels <= MAX_DEEPSEEK_KERNELS)
+        fused = measured.count_per_layer(lambda run: run.micro_batch.kernels[ATTENTION_GRADIENT])
+        goal = f"{model.name}: fused attention, and no kernel is compiled for each shape"
+        report.goal(goal, f"{fused:g} per layer, {len(counts.compiled)} compiled", fused == 1 and not counts.compiled)
+    depth = model.depths[0]
+    few = count_kernels(train(model.change(num_hidden_layers=depth, n_routed_experts=FEW_EXPERTS), measured.length))
+    many = count_kernels(measured.runs[depth])
+    report.goal(f"64 experts in groups launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
+
+
 def report_linear_attention(report: Report) -> None:
     """Measure the model with Gated DeltaNet layers."""
     report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
@@ -175,6 +194,7 @@ SECTIONS = {
     **{f"dense-{length}": partial(report_dense_model, length=length) for length in LENGTHS},
     "chats": report_chats,
     "experts": report_experts,
+    "deepseek": report_deepseek,
     "linear-attention": report_linear_attention,
     "full": report_full_fine_tuning,
     "tensor": report_tensor_parallelism,

@@ -37,7 +37,8 @@ class Model:
     @property
     def active_parameters(self) -> float:
         """The weights by which each token is multiplied."""
-        share = self.config.get("num_experts_per_tok", 1) / self.config.get("num_experts", 1)
+        experts = self.config.get("num_experts") or self.config.get("n_routed_experts", 1)
+        share = self.config.get("num_experts_per_tok", 1) / experts
         shapes = self.list_shapes()
         del shapes["model.embed_tokens.weight"]
         return sum(prod(shape) * (share if ".experts." in name else 1) for name, shape in shapes.items())
@@ -52,7 +53,10 @@ class Model:
         shapes["lm_head.weight"] = shapes["model.embed_tokens.weight"]
         for index in range(self.layers):
             prefix = f"model.layers.{index}."
-            if "num_experts" in self.config:
+            if "kv_lora_rank" in self.config:
+                latent = _list_latent_attention(self.config)
+                shapes = _replace_module(shapes, f"{prefix}self_attn.", f"{prefix}self_attn.", latent)
+            if index >= self.config.get("first_k_dense_replace", 0) and "moe_intermediate_size" in self.config:
                 shapes = _replace_module(shapes, f"{prefix}mlp.", f"{prefix}mlp.", _list_experts(self.config))
             elif "linear_num_key_heads" in self.config and (index + 1) % ATTENTION_INTERVAL:
                 delta_net = _list_delta_net(self.config)
@@ -80,11 +84,29 @@ def _replace_module(shapes: Shapes, old: str, new: str, tensors: Shapes) -> Shap
 
 def _list_experts(config: Json) -> Shapes:
     hidden = config["hidden_size"]
-    width = config["moe_intermediate_size"]
-    expert = {"gate_proj": (width, hidden), "up_proj": (width, hidden), "down_proj": (hidden, width)}
-    count = config["num_experts"]
-    shapes = {f"experts.{index}.{name}.weight": shape for index in range(count) for name, shape in expert.items()}
-    return shapes | {"gate.weight": (count, hidden)}
+    count = config.get("num_experts") or config["n_routed_experts"]
+    widths = {f"experts.{index}": config["moe_intermediate_size"] for index in range(count)}
+    shapes: Shapes = {"gate.weight": (count, hidden)}
+    if "n_shared_experts" in config:
+        widths["shared_experts"] = config["n_shared_experts"] * config["moe_intermediate_size"]
+        shapes["gate.e_score_correction_bias"] = (count,)
+    for module, width in widths.items():
+        expert = {"gate_proj": (width, hidden), "up_proj": (width, hidden), "down_proj": (hidden, width)}
+        shapes |= {f"{module}.{name}.weight": shape for name, shape in expert.items()}
+    return shapes
+
+
+def _list_latent_attention(config: Json) -> Shapes:
+    hidden = config["hidden_size"]
+    heads = config["num_attention_heads"]
+    rank = config["kv_lora_rank"]
+    plain, rotary, value = (config[f"{name}_head_dim"] for name in ("qk_nope", "qk_rope", "v"))
+    shapes: Shapes = {"kv_a_proj_with_mqa": (rank + rotary, hidden), "kv_a_layernorm": (rank,)}
+    shapes |= {"kv_b_proj": (heads * (plain + value), rank), "o_proj": (hidden, heads * value)}
+    if query_rank := config["q_lora_rank"]:
+        shapes |= {"q_a_proj": (query_rank, hidden), "q_a_layernorm": (query_rank,)}
+    shapes["q_b_proj" if query_rank else "q_proj"] = heads * (plain + rotary), query_rank or hidden
+    return {f"{name}.weight": shape for name, shape in shapes.items()}
 
 
 def _list_delta_net(config: Json) -> Shapes:
@@ -124,4 +146,17 @@ QWEN3_5 = Model(
     | {"linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_conv_kernel_dim": 4}
     | {"linear_key_head_dim": 128, "linear_value_head_dim": 128},
     (ATTENTION_INTERVAL, 2 * ATTENTION_INTERVAL),
+)
+MOONLIGHT = Model(
+    "Moonlight-16B-A3B",
+    {"model_type": "deepseek_v3", "vocab_size": 163840, "hidden_size": 2048, "intermediate_size": 11264}
+    | {"num_hidden_layers": 27, "num_attention_heads": 16, "num_key_value_heads": 16, "head_dim": 64}
+    | {"q_lora_rank": None, "kv_lora_rank": 512, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128}
+    | {"n_routed_experts": 64, "num_experts_per_tok": 6, "moe_intermediate_size": 1408, "n_shared_experts": 2}
+    | {"first_k_dense_replace": 1, "n_group": 1, "topk_group": 1, "routed_scaling_factor": 2.446},
+    (2, 3),
+)
+MOONLIGHT_IN_GROUPS = replace(
+    MOONLIGHT.change(q_lora_rank=1536, n_group=8, topk_group=4),
+    name=f"{MOONLIGHT.name} with DeepSeek-V3's routing and query rank",
 )

@@ -59,6 +59,18 @@ def run_micro_batch(spec):
     )
 
 
+def update_buffers(spec, change):
+    """On the emulator, apply one reduced change to all buffers twice. Return their values, and the second trace."""
+    with COMPARE_ONCE:
+        step = prepare(work_of(checked(read_spec(RECIPE) | spec, 1), RECIPE, 0, "")).step
+    for value in step.model.reduced_buffers.values():
+        value[...] = change
+    step._update_buffers()
+    with record() as trace:
+        step._update_buffers()
+    return [*map(step.model.transfer.read, step.model.buffers)], summarize(trace)
+
+
 def check_operators():
     """On the emulator, compare the fused operators with the portable ones where the startup cases do not."""
     selector = fused.OperatorSelector("bf16")
@@ -114,7 +126,8 @@ def summarize(trace):
     for call in trace.calls:
         for tensor in call.tensors:
             readers[tensor.shape].add(call.name)
-    return SimpleNamespace(**counts, transfers=transfers, readers=readers)
+    launches = [event.call.name if event.call else event.kind for event in trace.events if event.is_launch]
+    return SimpleNamespace(**counts, transfers=transfers, readers=readers, launches=launches)
 
 
 if __name__ == "__main__":

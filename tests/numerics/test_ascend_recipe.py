@@ -14,7 +14,7 @@ from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from tests.messages import has_code
 from tests.numerics.device_rollouts import describe_batch, run_doctor_cases, run_rollouts, sample_on_both
-from tests.numerics.finetune import pretraining
+from tests.numerics.finetune import deepseek, pretraining
 from tests.numerics.finetune.preferences import FOLDER, list_pairs, write_model
 from tests.numerics.finetune.rollouts import FAMILIES
 from tests.numerics.forked import run_module
@@ -26,6 +26,7 @@ from tests.numerics.recipe_micro_batch import (
     measure_loss,
     run_micro_batch,
     start_runtime,
+    update_buffers,
 )
 from tests.numerics.runs import list_selected, train
 
@@ -42,6 +43,10 @@ SCRATCH_MODELS = {
     "qwen3_5_text": {"layer_types": ["full_attention"] * 2, "rope_parameters": PLAIN_ROPE},  # partial RoPE, and gates
 }
 CASES = *SCRATCH_MODELS, "lora", "dpo-lora", "dpo-full", "unfused", "masked", "unmasked", "masked-hybrid"
+CASES += ("predicting",)
+LATENT = {"head_dim": 6, "qk_rope_head_dim": 6, "qk_nope_head_dim": 10, "v_head_dim": 12, "num_key_value_heads": 4}
+ALL_EXPERTS = {"moe_intermediate_size": 32, "num_experts_per_tok": 6, "topk_group": 3}
+"""Otherwise, bf16 would decide near ties differently."""
 TOLERANCES = {"fp32": 1e-4, "bf16": 0.05, "fp16": 0.01}
 TYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("llama", "fp32"), ("qwen2", "fp32")
@@ -116,6 +121,8 @@ def describe(tmp_path_factory):
     params["masked"] = corpus | {"model": model, "z_loss": 0.1, "check_tokens": False}  # no special end token
     params["unmasked"] = params["masked"] | {"mask_documents": False}
     params["masked-hybrid"] = corpus | {"model": str(FOLDER / "qwen3_5_moe")}
+    config = read_config("deepseek_v3") | LATENT | ALL_EXPERTS | {"num_nextn_predict_layers": 1}
+    params["predicting"] = corpus | {"config": config}
 
     def describe_case(case, compute=None):
         spec = {"params": params[case], "shards": 1, "shard_batch": 2, "eval_on_start": False}
@@ -174,7 +181,7 @@ def test_the_loss_and_the_gradients_match_the_cpu(run_on_npu, expected, case, co
         error = np.linalg.norm(found.gradients[name] - gradient) / max(np.linalg.norm(gradient), floor)
         assert error < TOLERANCES[compute], name
     assert not found.trace.compiled_kernels
-    assert found.trace.flops.keys() == {TYPES[compute]} or case in ("unfused", "masked-hybrid")
+    assert found.trace.flops.keys() == {TYPES[compute]} or case in ("unfused", "masked-hybrid", "predicting")
 
 
 def test_a_layer_has_few_kernels_and_never_waits(run_on_npu):
@@ -271,7 +278,7 @@ def test_a_rollout_has_few_kernels_waits_once_per_token_and_holds_the_estimated_
     found = worker.call(run_rollouts, describe_batch(tmp_path, "qwen3", ALL_LINEAR, "bf16"))
     assert found.numeric_class["cache_attention"] == "fused"
     assert found.metrics["sampler_mismatch"] < 0.03
-    assert found.layer_launches == [40, 38]
+    assert found.layer_launches == [38, 36]
     # The ids, the mask, the positions and the noise are uploaded. An operator on the host would add transfers.
     assert (found.token.synchronizations, found.token.transfers) == (1, 5)
     assert found.training.synchronizations <= 4
@@ -313,4 +320,23 @@ def test_tensor_parallelism_and_recomputation_keep_the_hash(node, describe, tmp_
     single = train(RECIPE, 1, tmp_path / "single", **spec)
     parallel = train(RECIPE, 2, tmp_path / "parallel", layout={"tensor": 2}, recompute="all", **spec)
     assert parallel.reports[0].numeric_class["attention"] == "fused"
+    assert parallel.result.weights_sha256 == single.result.weights_sha256
+
+
+@pytest.mark.endurance
+def test_prediction_layers_and_a_changing_bias_add_no_wait_per_layer(worker, describe, run_on_npu):
+    found = run_on_npu("predicting", "bf16")
+    assert found.numeric_class["attention"] == "fused"
+    assert found.trace.synchronizations == 4  # the documents, the two kinds of metrics, and the loss
+    biases, trace = worker.call(update_buffers, describe("predicting", "bf16"), [9, 0, 3, 3, 1, 2])
+    np.testing.assert_allclose(biases, [[-2e-3, 2e-3, 0, 0, 2e-3, 2e-3]] * 2)
+    assert trace.synchronizations == 1
+
+
+@pytest.mark.endurance
+def test_a_changing_bias_keeps_the_hash_in_tensor_and_pipeline_parallelism(tmp_path):
+    spec = deepseek.describe_job(tmp_path, steps=2, shards=2, resources={"npu": 1}, precision={"compute": "bf16"})
+    spec |= {"environment": create_node(tmp_path, 4, tracing=False).variables, "transport": "hccl"}
+    single = train(RECIPE, 1, tmp_path / "single", **spec)
+    parallel = train(RECIPE, 4, tmp_path / "parallel", layout={"tensor": 2, "stages": 2}, recompute="all", **spec)
     assert parallel.result.weights_sha256 == single.result.weights_sha256

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from mindspore import Parameter, Tensor, nn
 
+from benchmarks.emulated.models import MOONLIGHT_IN_GROUPS
 from tests.cann.node import create_node
 from tests.cann.traces import record
 from tests.cann.worker import Worker
@@ -90,6 +91,8 @@ def run_layer(kind, compute, length, max_groups=grouped.MAX_FUSED_GROUPS, **para
         positions = Tensor(np.stack([tokens % (length - 2), tokens % 50 * (tokens < length - 3)]))
         x, gradient = draw_tensors([(2 * length, 12)] * 2)
         positions, x, gradient = (each.to(get_target()) for each in (positions, x, gradient))
+        if kind == "experts" and not is_cpu_target():
+            positions = ascend_routing.mark_tokens(positions)
 
         def compute_loss(x):
             outputs = layer(x.astype(COMPUTE_DTYPES[compute]), positions)
@@ -193,6 +196,7 @@ def test_the_delta_rule_follows_the_recurrence_in_float32_under_bf16(worker, spr
 
 ALL_EXPERTS = {"config": {"num_experts_per_tok": 5}}
 """Otherwise, bf16 would decide near ties differently."""
+ALL_GROUPS = {"config": {"num_experts_per_tok": 6, "n_group": 3, "topk_group": 3}}
 TOLERANCES = {"fp32": 2e-4, "fp16": 0.04, "bf16": 0.1}
 MODELS = {
     "qwen3_moe": ("qwen3_moe", "fp32", {"parts": 3}),
@@ -200,6 +204,12 @@ MODELS = {
     "qwen3_5": ("qwen3_5_text", "fp32", {}),
     "qwen3_5-fp16": ("qwen3_5_text", "fp16", LORA),
     "qwen3_5_moe": ("qwen3_5_moe", "fp32", LORA | {"parts": 2}),
+    "deepseek_v3": ("deepseek_v3", "fp32", {"parts": 2, "bias_update_rate": 0.01}),
+    "deepseek_v3-bf16": ("deepseek_v3", "bf16", ALL_GROUPS | LORA),
+    "glm4-bf16": ("glm4", "bf16", LORA | {"parts": 2}),
+    "glm4_moe": ("glm4_moe", "fp32", LORA),
+    "glm4_moe-bf16": ("glm4_moe", "bf16", ALL_GROUPS),
+    "glm4_moe_lite-bf16": ("glm4_moe_lite", "bf16", ALL_GROUPS),
     "frozen-experts": ("qwen3_5_moe", "bf16", ALL_EXPERTS | {"lora": 3}),
 }
 
@@ -248,3 +258,18 @@ def test_a_models_loss_and_gradients_match_the_cpu(run_model, expected, case):
 def test_frozen_experts_are_neither_copied_nor_converted(run_model):
     readers = run_model("frozen-experts").trace.readers
     assert readers[5, 12, 7] == readers[5, 7, 12] == {"aclnnGroupedMatmulV4"}
+
+
+def test_a_deepseek_layer_has_at_most_180_kernels_and_float32_logits(worker, tmp_path):
+    sizes = {"vocab_size": 37, "hidden_size": 24, "num_attention_heads": 2, "num_key_value_heads": 2}
+    sizes |= {"q_lora_rank": 9, "kv_lora_rank": 5, "head_dim": 8, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8}
+    sizes |= {"v_head_dim": 8, "n_routed_experts": 16, "moe_intermediate_size": 32}
+    model = MOONLIGHT_IN_GROUPS.change(**sizes, num_hidden_layers=2, first_k_dense_replace=0).write(tmp_path / "model")
+    spec = describe_model("frozen-experts", is_npu=True)
+    spec["params"] |= {"model": str(model), "config": {}, "length": 16}
+    trace = worker.call(run_without_profile, spec).trace
+    # From one layer's attention to the next, in each pass.
+    first, second, third, fourth = (at for at, name in enumerate(trace.launches) if "FlashAttention" in name)
+    assert second - first + fourth - third <= 180
+    assert (trace.synchronizations, trace.compiled_kernels) == (4, {})
+    assert trace.flops["float32"] == 2 * 2 * 2 * (2 * 16) * 24 * 16  # two layers' routers, in both passes

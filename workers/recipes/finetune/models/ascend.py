@@ -42,8 +42,14 @@ def find_documents(positions: Tensor, has_padding: bool) -> Documents:
 
 def convert_tables(ctx: "Context", config: Config, tables: Sequence[Tensor]) -> list[Tensor]:
     """Return the cos and sin of `create_rotary_tables` on the device, as the `rotary` operator takes them."""
-    rotated = (Tensor(table.asnumpy()[:, :, None, : config.rotary_dim].copy()) for table in tables[:2])
+    columns = list_separated_pairs(config.head_dim) if config.interleaves_rope else slice(config.rotary_dim)
+    rotated = (Tensor(table.asnumpy()[:, :, None][..., columns].copy()) for table in tables[:2])
     return [cast(table.to("Ascend"), ctx.compute_dtype) for table in rotated]
+
+
+def list_separated_pairs(size: int) -> list[int]:
+    """Return the first dimension of each pair of neighbors, and then the second of each."""
+    return [*range(0, size - 1, 2), *range(1, size, 2)]
 
 
 def select_norm(ctx: "Context", feeds_matmuls: bool = False) -> Normalize:
@@ -85,10 +91,11 @@ class FusedRotary(nn.Cell):  # type: ignore[misc]
 def separate_pairs(ctx: "Context", config: Config, rotate: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Return a `rotary` operator for interleaved pairs, which it first moves to the two halves.
 
-    That changes no product of a query and a key. A product with a permutation matrix is exact, and one kernel.
+    That changes no product of a query and a key. A product with a permutation matrix is exact, and one kernel. The
+    dimensions without RoPE are pairs with an angle of 0, so that no kernel splits or joins a head.
     """
     size = config.head_dim
-    order = [*range(0, config.rotary_dim, 2), *range(1, config.rotary_dim, 2), *range(config.rotary_dim, size)]
+    order = [*list_separated_pairs(size), *range(size - size % 2, size)]
     permutation = cast(Tensor(np.eye(size, dtype=np.float32)[:, order].copy()).to("Ascend"), ctx.compute_dtype)
 
     def reorder_and_rotate(x: Tensor, *angles: Tensor) -> Tensor:

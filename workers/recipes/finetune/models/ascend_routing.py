@@ -6,6 +6,7 @@ float32, which is exact below 2²⁴ choices, because CANN sorts integers on the
 
 from typing import Any
 
+import numpy as np
 from mindspore import Tensor, float32, int64, mint, nn, ops
 
 from .config import SigmoidRouting
@@ -33,6 +34,8 @@ class BiasedChoices(nn.Cell):  # type: ignore[misc]
         self.top_k = top_k
         self.groups = routing.groups
         self.top_groups = routing.top_groups
+        self.masks = Tensor(np.where(np.eye(self.groups), 0, -np.inf).astype(np.float32)).to("Ascend")
+        """Each row excludes all groups but one."""
         self.select = SelectColumns()
 
     def construct(self, scores: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
@@ -40,8 +43,8 @@ class BiasedChoices(nn.Cell):  # type: ignore[misc]
         if self.top_groups < self.groups:
             grouped = biased.reshape(len(biased), self.groups, -1)
             best = find_highest(mint.sum(mint.topk(grouped, 2, 2)[0], 2), self.top_groups)
-            is_best = mint.sum(encode_one_hot(best, self.groups), 1)
-            biased = (grouped + mint.log(is_best).unsqueeze(2)).reshape(biased.shape)  # `masked_fill` would upload -inf
+            masks = mint.index_select(self.masks, 0, best.reshape(-1)).reshape((*best.shape, -1, 1))
+            biased = (grouped + mint.amax(masks, 1)).reshape(biased.shape)
         choices = find_highest(biased, self.top_k)
         return self.select(scores, choices), choices
 
@@ -58,19 +61,23 @@ class SelectColumns(nn.Cell):  # type: ignore[misc]
         return mint.gather(x, 1, columns)
 
     def bprop(self, x: Tensor, columns: Tensor, out: Tensor, gradient: Tensor) -> Any:
-        return mint.sum(encode_one_hot(columns, x.shape[1]) * gradient.unsqueeze(2), 1), None
+        return mint.sum(cast(encode_one_hot(columns, x.shape[1]), float32) * gradient.unsqueeze(2), 1), None
 
 
 def encode_one_hot(numbers: Tensor, count: int) -> Tensor:
-    """Add an axis of `count` elements. A number that is out of range gives zeros."""
-    return cast(numbers.unsqueeze(-1) == mint.arange(count, dtype=numbers.dtype), float32)
+    """Add an axis of `count` flags. A number that is out of range sets none."""
+    return numbers.unsqueeze(-1) == mint.arange(count, dtype=numbers.dtype)
 
 
-def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
-    """See `measure_load` in experts.py."""
-    is_token = mark_tokens(positions)
+def count_numbers(numbers: Tensor, count: int) -> Tensor:
+    """Replace the last axis by how often it has each number below `count`."""
+    return mint.sum(encode_one_hot(numbers, count), -2, dtype=float32)
+
+
+def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
+    """See `measure_load` in experts.py. All layers share one result of `mark_tokens`."""
     shares = is_token / mint.clamp(is_token.sum(), min=1.0)
-    is_chosen = mint.sum(encode_one_hot(choices, probabilities.shape[1]), 1)
+    is_chosen = count_numbers(choices, probabilities.shape[1])
     return mint.sum(mint.stack((is_chosen, probabilities)) * shares, 1)
 
 
@@ -80,9 +87,9 @@ def mark_tokens(positions: Tensor) -> Tensor:
     return cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
 
 
-def count_choices(choices: Tensor, positions: Tensor, count: int) -> Tensor:
+def count_choices(choices: Tensor, is_token: Tensor, count: int) -> Tensor:
     """Return the number of tokens that chose each of `count` experts."""
-    return mint.sum(mint.sum(encode_one_hot(choices, count), 1) * mark_tokens(positions), 0)
+    return mint.sum(count_numbers(choices, count) * is_token, 0)
 
 
 def sort_choices(choices: Tensor, first: int, count: int) -> tuple[Tensor, Tensor, Tensor]:
@@ -95,7 +102,7 @@ def sort_choices(choices: Tensor, first: int, count: int) -> tuple[Tensor, Tenso
         keys = (keys - first).masked_fill(keys < first, count)
     sources = mint.sort(keys, stable=True)[1]
     rows = mint.sort(cast(sources, float32), stable=True)[1]
-    return cast(mint.sum(encode_one_hot(keys, count), 0), int64), sources, rows
+    return cast(count_numbers(keys, count), int64), sources, rows
 
 
 class MoveRows(nn.Cell):  # type: ignore[misc]

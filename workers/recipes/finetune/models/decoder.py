@@ -6,7 +6,7 @@ from typing import Any
 from mindspore import Parameter, Tensor, mint, nn, ops
 
 from ..settings import is_long_context
-from . import ascend
+from . import ascend, ascend_routing
 from .delta_net import create_delta_net
 from .experts import MixtureOfExperts
 from .latent_attention import LatentAttention
@@ -46,30 +46,37 @@ class Decoder(nn.Cell):  # type: ignore[misc]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
         """Each layer with experts appends its load to `loads`."""
-        # The documents are read before the device has work.
-        documents = ascend.find_documents(positions, self.has_padding) if self.is_ascend else None
+        return self.run_trunk(ids, positions, self.find_documents(positions), loads)
+
+    def find_documents(self, positions: Tensor) -> ascend.Documents | None:
+        """Return the documents on Ascend. This waits for the device, so call it before that has work."""
+        return ascend.find_documents(positions, self.has_padding) if self.is_ascend else None
+
+    def run_trunk(self, ids: Tensor, positions: Tensor, documents: Any, loads: list[Tensor] | None) -> Tensor:
+        """Run the embedding, the layers and the final norm."""
         x = self.embed_tokens(ids.reshape(-1))
         if self.scales_embeddings:
             x = x * x.shape[1] ** 0.5
         masks = dict.fromkeys(self.windows, documents) if documents else self.create_masks(positions)
+        marks = None if loads is None else self.mark_tokens(positions)
         for index, layer in enumerate(self.layers):
             mask = positions if index in self.linear_layers else masks[self.windows[index]]
-            x = self.run_layer(layer, x, mask, positions, loads)
+            x = self.run_layer(layer, x, mask, marks, loads)
         return self.norm(x)
 
-    def run_layer(self, layer: nn.Cell, x: Tensor, mask: Any, positions: Tensor, loads: list[Tensor] | None) -> Tensor:
+    def run_layer(self, layer: nn.Cell, x: Tensor, mask: Any, marks: Tensor, loads: list[Tensor] | None) -> Tensor:
         """Return a layer's output, and append the load of its experts."""
         if loads is None or not isinstance(layer, SparseLayer):
             return layer(x, mask)
-        x, load = layer(x, mask, self.mark_tokens(positions))
+        x, load = layer(x, mask, marks)
         loads.append(load)
         return x
 
     def mark_tokens(self, positions: Tensor) -> Tensor:
-        """Return the positions from which the experts' load tells tokens from padding."""
-        if self.has_padding:
-            return positions
-        return mint.ones_like(positions) if self.is_ascend else ops.ones_like(positions)
+        """Return the positions from which the experts' load tells tokens from padding, or on Ascend the flags."""
+        if not self.has_padding:
+            positions = mint.ones_like(positions) if self.is_ascend else ops.ones_like(positions)
+        return ascend_routing.mark_tokens(positions) if self.is_ascend else positions
 
     def create_masks(self, positions: Tensor) -> dict[int | None, Any]:
         """Return the last argument of the attention for each window."""
@@ -80,8 +87,7 @@ class Decoder(nn.Cell):  # type: ignore[misc]
 def create_tables(root: Scope, rope: Mapping[str, Any], length: int) -> list[Tensor]:
     """Return the tables of RoPE for one length."""
     config = root.config
-    is_interleaved = config.interleaves_rope and not root.is_ascend  # `FusedRotary` reorders the dimensions instead
-    tables = create_rotary_tables(rope, config.rotary_dim, length, config.head_dim, is_interleaved)
+    tables = create_rotary_tables(rope, config.rotary_dim, length, config.head_dim, config.interleaves_rope)
     return ascend.convert_tables(root.ctx, config, tables) if root.is_ascend else tables
 
 

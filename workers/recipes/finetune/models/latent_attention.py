@@ -124,5 +124,5 @@ class LatentHeads(nn.Cell):  # type: ignore[misc]
     def project_heads(self, heads: Tensor, shared: Shared) -> Tensor:
         """Remove the padding of the values, and apply the output projection."""
         if self.value_size < self.size:
-            heads = heads.reshape(-1, self.size)[:, : self.value_size]
+            heads = heads.reshape(-1, self.size)[..., : self.value_size]
         return self.o_proj(heads.reshape(-1, self.groups * self.value_size), shared)

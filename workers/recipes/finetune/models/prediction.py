@@ -44,15 +44,16 @@ class PredictingDecoder(Decoder):
         return [*super().list_blocks(), *self.prediction_inputs, *self.prediction_layers, *self.prediction_norms]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Any:
-        documents = ascend.find_documents(positions, self.has_padding) if self.is_ascend else None
-        hidden = [super().construct(ids, positions, loads)]
+        documents = self.find_documents(positions)
+        hidden = [self.run_trunk(ids, positions, documents, loads)]
         mask = documents or self.create_masks(positions)[None]
+        marks = None if loads is None else self.mark_tokens(positions)
         for join, layer, norm in zip(
             self.prediction_inputs, self.prediction_layers, self.prediction_norms, strict=True
         ):
             ids = roll_left(ids, self.cat)
             x = join(self.embed_tokens(ids.reshape(-1)), hidden[-1])
-            hidden.append(norm(self.run_layer(layer, x, mask, positions, loads)))
+            hidden.append(norm(self.run_layer(layer, x, mask, marks, loads)))
         return positions, *hidden
 
 
@@ -110,6 +111,9 @@ class PredictionTerm(nn.Cell):  # type: ignore[misc]
 
     def construct(self, losses: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
         total, count = (sum(each[1:], each[0]) for each in zip(*losses, strict=True))
-        if self.training and (labels := float(count.asnumpy())):
-            self.ctx.metric("mtp_loss", float(total.asnumpy()) / labels, labels)
+        if self.training:
+            both = ops.concat((total.reshape(1), ops.cast(count, total.dtype).reshape(1)))
+            loss, labels = both.asnumpy().tolist()  # each download waits for the device
+            if labels:
+                self.ctx.metric("mtp_loss", loss / labels, labels)
         return (total - ops.stop_gradient(total)) * (self.weight / len(losses))

@@ -31,6 +31,7 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
         self.update_rate = 0.0 if scope.is_frozen else select_bias_update_rate(scope.params)
         self.bias = scope.create_buffer("e_score_correction_bias", config.count, changes=self.update_rate > 0)
         self.normalizes = config.normalizes
+        self.has_auxiliary_loss = config.loss_weight != 0
         self.scale = routing.scale
         self.is_ascend = scope.is_ascend
         self.select = ascend_routing.BiasedChoices(config.top_k, routing) if scope.is_ascend else None
@@ -47,13 +48,16 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
             return weights * self.scale, choices, None
         if self.training and self.update_rate:
             self.add_counts(choices, positions)
-        return weights * self.scale, choices, normalize_rows(scores)
+        # Without that loss, only metrics read the probabilities, and their gradient would be zero.
+        probabilities = normalize_rows(scores if self.has_auxiliary_loss else ops.stop_gradient(scores))
+        return weights * self.scale, choices, probabilities
 
     def add_counts(self, choices: Tensor, positions: Tensor) -> None:
         """Add the number of tokens that chose each expert to its bias."""
         count = len(self.bias)
         if self.is_ascend:
-            self.bias.add_(ascend_routing.count_choices(choices, positions, count))
+            # The startup trace tracks the flags, and MindSpore would then make the bias part of the tape.
+            self.bias.add_(ops.stop_gradient(ascend_routing.count_choices(choices, positions, count)))
         else:
             counts = np.bincount(choices.asnumpy()[mark_tokens(positions)].ravel(), minlength=count)
             ops.assign(self.bias, self.bias + from_numpy(counts.astype(np.float32)))
