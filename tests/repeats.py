@@ -69,6 +69,26 @@ MECHANISMS = {
         sample=LOCAL,
         packages=["workers/compute/blocks/", "workers/compute/engine/"],
     ),
+    "Weight sharding changes in a running job": Mechanism(
+        always=[
+            "numerics/test_weight_sharding.py::test_layout_changes_and_a_kill_keep_all_results",
+            "e2e/test_branches.py::test_a_disturbed_branch_has_the_hash_of_its_schedule_run_from_step_0",
+        ],
+        repeats=[
+            "e2e/test_resharding.py::test_weight_sharding_is_switched_on_resized_and_switched_off_between_failures"
+        ],
+        sample=SERVICE,
+        packages=["service/control/regroup/", "workers/compute/blocks/"],
+    ),
+    "A verification names the faulty rank": Mechanism(
+        always=[
+            "e2e/test_diagnosis.py::test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip",
+            "unit/api/test_fingerprint_archive.py",
+        ],
+        repeats=["e2e/test_diagnosis.py::test_verify_names_the_rank_from_fingerprints_in_the_storage"],
+        sample=SERVICE,
+        packages=["service/diagnosis/", "service/housekeeping/"],
+    ),
     "A replica trains degraded": Mechanism(
         always=[
             "numerics/test_handover.py::test_survivor_trains_as_a_degraded_replica",
