@@ -252,6 +252,7 @@ def describe_finetune(params, precision):
     return spec | {"steps": 10, "shards": 2}
 
 
+@MATRIX
 def test_fused_kernels_keep_the_hash_across_layouts_a_kill_and_rescales(muster, tmp_path):
     model = tiny_model.write_model(tmp_path / "model")
     data = tiny_model.write_documents(tmp_path / "documents.jsonl")
