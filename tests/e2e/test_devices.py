@@ -14,7 +14,7 @@ from api.client import Client, of_script
 from api.doctor.training import FINETUNE_PARAMS
 from service.settings import ROOT, load_settings, read_token
 from tests.cann.node import create_node
-from tests.e2e.jobs import AT_MOST_TWO, lived, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, ONE, lived, wait_step
 from tests.e2e.npu_jobs import GatedJob, NpuService
 from tests.e2e.test_resharding import PROGRAM as RESHARDED
 from tests.e2e.test_scripts import lines
@@ -181,8 +181,7 @@ def assert_reports_failed_device(muster, device):
 
 @MATRIX
 def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits):
-    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS)
-    job.scale(1)
+    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, ranks=ONE)
     job.inject("lost")
     job.wait_failure("RANK_CRASH")
     wait_quarantine(muster)
