@@ -248,3 +248,12 @@ def test_a_hub_adapter_is_downloaded_with_its_base_at_its_revision(tmp_path, mon
         assert hub.xet.requests == []
         with pytest.raises(ProgramError, match=pattern("hub_adapter")):
             source.fetch("acme/adapter")
+
+
+def test_an_adapter_does_not_target_the_layers_for_multi_token_prediction(tmp_path):
+    folder, original = edit_adapter(tmp_path, "latent")
+    base = shutil.copytree(original, tmp_path / "base")
+    (base / "model.safetensors").rename(base / "decoder.safetensors")
+    layer = {f"model.layers.2.{name}.weight": np.ones((3, 3), np.float32) for name in ("eh_proj", "self_attn.q_a_proj")}
+    save_file(layer, base / "prediction.safetensors")
+    assert read_adapter(folder, base).updates.keys() == read_adapter(folder, original).updates.keys()

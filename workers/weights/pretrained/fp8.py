@@ -43,7 +43,7 @@ def _list_values() -> NDArray[np.float32]:
     exponent, mantissa = np.divmod(np.arange(CODES // 2), 8)
     values = np.ldexp(mantissa / 8 + (exponent > 0), np.maximum(exponent, 1) - 7)
     values[-1] = np.nan  # the format has no infinity
-    return np.concatenate([values, -values]).astype(np.float32)
+    return np.array([values, -values], np.float32).ravel()
 
 
 VALUES = _list_values()
