@@ -141,6 +141,14 @@ def test_licenses_are_added_to_a_cached_model_but_a_job_does_not_need_them(hub, 
     assert hub.downloads.count(WEIGHTS) == 1
 
 
+def test_an_export_gets_the_code_that_auto_map_can_name(hub, source):
+    needed = {"configuration_a.py": b"1", "modeling_a.py": b"2", "tokenization_a.py": b"3", "tiktoken.model": b"4"}
+    hub.push(MODEL, FILES | needed | {"convert.py": b"5"})
+    resolve_metadata(HuggingFace(source(job="job").fetch(MODEL)), (), ()).store(source().storage, "job")
+    assert needed.items() <= load_metadata(source().storage, "job").files.items()
+    assert "convert.py" not in hub.downloads
+
+
 @pytest.mark.endurance
 def test_concurrent_ranks_download_each_file_once(hub, source):
     hub.push(MODEL, FILES, "refs/pr/1")

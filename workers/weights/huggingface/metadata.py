@@ -26,7 +26,7 @@ from workers.weights.huggingface.lora import Alpha, find_modules, map_saved_weig
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, is_multimodal
 from workers.weights.huggingface.rounding import sample_initial_weights
 from workers.weights.pretrained.files import index_weights
-from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
+from workers.weights.pretrained.snapshots import CODE_PATTERNS, LICENSE_PATTERNS
 from workers.weights.pretrained.tying import HEAD, check_tied_head
 
 ModelFormat = Literal["hf", "peft"]
@@ -38,6 +38,7 @@ TOKENIZER_FILES = (
     "sentencepiece.bpe.model",
     "special_tokens_map.json",
     "spiece.model",
+    "tiktoken.model",
     "tokenizer.json",
     "tokenizer.model",
     "tokenizer_config.json",
@@ -53,6 +54,7 @@ COPIED_FILES = (
     "video_preprocessor_config.json",
     "additional_chat_templates/*.jinja",
     *LICENSE_PATTERNS,
+    *CODE_PATTERNS,
 )
 """An allowlist, because a shard index or an adapter configuration of the base would change what loads."""
 REBUILT_TOKENIZERS = {"GPT2Tokenizer": "right", "LlamaTokenizer": "left"}

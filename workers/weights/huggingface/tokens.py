@@ -9,7 +9,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.metadata import COPIED_FILES, encode_json
-from workers.weights.pretrained.snapshots import LICENSE_PATTERNS, match_files
+from workers.weights.pretrained.snapshots import CODE_PATTERNS, LICENSE_PATTERNS, match_files
 
 TOKENIZER = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
@@ -27,8 +27,8 @@ def list_model_files(base: Path, adapter: Path | None) -> dict[str, Path]:
     if TOKENIZER_CONFIG in own:  # these files of the base would take precedence over it
         dropped = (SPECIAL_TOKENS, *TEMPLATE_FILES) if _has_template(own) else (SPECIAL_TOKENS,)
         files = {name: path for name, path in files.items() if not name.startswith(dropped)}
-    licenses = {name: files[name] for name in match_files(files, *LICENSE_PATTERNS)}
-    return files | own | licenses
+    kept = {name: files[name] for name in match_files(files, *LICENSE_PATTERNS, *CODE_PATTERNS)}
+    return files | own | kept
 
 
 def write_tokenizer(folder: Path, base: Path, adapter: Path | None, tokens: Sequence[str] = ()) -> range:

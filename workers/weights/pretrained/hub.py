@@ -88,7 +88,7 @@ class ModelSource:
         # Weights come last, so a cached snapshot that has them is complete.
         folder = repository.download(snapshot, snapshot.metadata + (snapshot.weights if weights else []))
         if weights:
-            repository.download_licenses(snapshot)
+            repository.download_export_files(snapshot)
         return PretrainedModel(folder, repository.name, snapshot.commit)
 
     def _pin(self, repository: Repository, revision: str) -> HubSnapshot:

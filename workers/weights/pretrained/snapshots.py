@@ -25,6 +25,8 @@ from workers.common.wire.progress import STARTUP
 COMMIT = re.compile(r"[0-9a-f]{40}")
 METADATA_PATTERNS = ("*.json", "*.jinja", "vocab.txt", "merges.txt", "*.model")
 LICENSE_PATTERNS = ("LICENSE*", "NOTICE*")
+CODE_PATTERNS = ("configuration_*.py", "modeling_*.py", "tokenization_*.py")
+"""The modules that `auto_map` names. Muster never runs them, but transformers may need them to load an export."""
 LICENSE_TIMEOUT_SECONDS = 20.0
 """huggingface_hub retries an unresponsive hub for longer than a rank's startup timeout."""
 NAMED_TEMPLATE = re.compile(r"additional_chat_templates/[^/]+\.jinja")
@@ -133,9 +135,9 @@ class Repository:
             self._request(snapshot.commit, missing, report_progress)
         return folder
 
-    def download_licenses(self, snapshot: HubSnapshot) -> None:
-        """Download the license files for exports. A failure is only a warning, so a cached model needs no hub."""
-        missing = self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS))
+    def download_export_files(self, snapshot: HubSnapshot) -> None:
+        """Download the licenses and code for exports. A failure is only a warning, so a cached model needs no hub."""
+        missing = self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS, *CODE_PATTERNS))
         if not missing:
             return
         deadline = time.monotonic() + LICENSE_TIMEOUT_SECONDS
