@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
-from service.control.state.observation import Capacity, Node, Reporting
+from service.control.state.observation import Capacity, HostSeen, Node, Reporting
 from service.control.state.teams import Team
 from workers.common.release import RELEASE
 from workers.common.spec.model import JobSpec
@@ -109,6 +109,13 @@ def report(
     return Reporting(
         HostReport(number, 1, "a", 1, received, rank, end, 0, features=frozenset(features), release=release)
     )
+
+
+def in_state(observed: HostSeen, state: str) -> Reporting:
+    """Return a host's report with another state of its rank."""
+    assert isinstance(observed, Reporting)
+    rank = msgspec.structs.replace(observed.report.rank, state=state)
+    return Reporting(msgspec.structs.replace(observed.report, rank=rank))
 
 
 def killed(number: int, signal: int = 9, **changes: Any) -> Reporting:

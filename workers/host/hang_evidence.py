@@ -19,7 +19,7 @@ import msgspec
 from workers.common.storage.disks import names_disk
 from workers.common.storage.retrying import names_data
 from workers.common.wire.activity import Activity, read_device_wait, read_page
-from workers.common.wire.reports import RankReport, Stuck
+from workers.common.wire.reports import IN_STEPS, RankReport, Stuck
 from workers.host.hang_rules import (
     BLAMELESS_ACTIVITIES,
     EARLY_ACTIVITIES,
@@ -40,8 +40,6 @@ STACK_TIMEOUT_SECONDS = 2.0
 # Size limits for the reported stack and output tail.
 MAX_STACK_CHARACTERS = 6000
 MAX_OUTPUT_CHARACTERS = 1000
-IN_STEPS = ("training", "evaluating", "saving")
-"""The rank states in which the activity page is meaningful."""
 CLOCK_NANOSLEEP = 115 if platform.machine() == "aarch64" else 230
 SLEEP_CALL = re.compile(rb"%d 0x1 0x1 (\w+) " % CLOCK_NANOSLEEP)
 """The system call of `time.sleep`. Its arguments are CLOCK_MONOTONIC, TIMER_ABSTIME and the deadline's address."""

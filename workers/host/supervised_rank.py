@@ -18,10 +18,10 @@ from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.activity import read_page
 from workers.common.wire.frames import read_frame, unpack
 from workers.common.wire.protocol import Work
-from workers.common.wire.reports import Exit, RankReport, Record, Stuck, Usage
+from workers.common.wire.reports import IN_STEPS, Exit, RankReport, Record, Stuck, Usage
 from workers.host.cann import CompilerWatcher
 from workers.host.disk_faults import attribute_crash, attribute_failure, probe_job_disks
-from workers.host.hang_evidence import IN_STEPS, HangWatcher, sample_process
+from workers.host.hang_evidence import HangWatcher, sample_process
 from workers.host.hang_rules import StartupClock
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.host.output import RateLimit

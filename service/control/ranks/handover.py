@@ -4,15 +4,16 @@ A handover is needed when the layout changes or the sole holder of a partition l
 and keep their copy until the new ranks are training.
 """
 
+from dataclasses import replace
 from datetime import timedelta
 
 from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import get_unready_reason, hosts_to_promote
 from service.control.state.job import Generation
-from service.control.state.membership import get_failure_reason
+from service.control.state.membership import get_failure_reason, get_rank_report
 from service.control.state.replicas import needs_handover
 from workers.common.messages.reason import Reason
-from workers.common.wire.reports import RankReport
+from workers.common.wire.reports import IN_STEPS, RankReport
 
 
 def is_handover(draft: Draft) -> bool:
@@ -36,11 +37,20 @@ def failed_handover(draft: Draft) -> Reason | None:
     failures = [get_failure_reason(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
     failures += [_find_abort_reason(rank, after) for rank in _list_rank_reports(draft)]
     failures += [get_unready_reason(draft, host) for host in hosts_to_promote(draft, after)]
-    deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
-    draft.requeue_at(deadline)
-    if draft.now >= deadline:
+    if _has_timed_out(draft, after):
         failures.append(Reason.of("handover_timeout"))
     return next((text for text in failures if text is not None), None)
+
+
+def _has_timed_out(draft: Draft, after: Generation) -> bool:
+    """Start or check the transfer's timeout. It excludes the last step, which is left to hang detection."""
+    ranks = filter(None, (get_rank_report(draft.seen, number) for number in draft.live.hosts))
+    is_in_last_step = any(rank.state in IN_STEPS and rank.generation == draft.live.number for rank in ranks)
+    if is_in_last_step:
+        return False
+    since = after.symptom_at or draft.now
+    draft.next = replace(after, symptom_at=since)
+    return not draft.awaits(since + timedelta(seconds=draft.job.spec.limits.step))
 
 
 def has_lost_peer(draft: Draft) -> bool:

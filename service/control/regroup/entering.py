@@ -37,7 +37,12 @@ def promote_next_generation(draft: Draft) -> None:
     else:
         promote_standbys(draft, after)
     draft.generation = replace(
-        after, state=GenerationState.LIVE, live_at=draft.now, from_step=step, seconds=after.seconds | seconds
+        after,
+        state=GenerationState.LIVE,
+        live_at=draft.now,
+        symptom_at=None,
+        from_step=step,
+        seconds=after.seconds | seconds,
     )
     draft.next = None
     draft.job = replace(draft.job, generation=after.number)

@@ -146,7 +146,7 @@ class Generation:
     parked_at: datetime | None = None
     """When the number of ranks fell below the minimum for training."""
     symptom_at: datetime | None = None
-    """When a failure symptom without a known cause was first observed."""
+    """When a failure symptom without a known cause was first observed. While planned: when the handover began."""
     is_in_place: bool = False
     """Whether the ranks receive the state from peers instead of a checkpoint."""
     leaving: tuple[int, ...] = ()

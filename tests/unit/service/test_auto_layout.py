@@ -12,7 +12,7 @@ from service.control.policies.auto_layout import propose_layout
 from service.control.state.job import GenerationSpeed, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
-from tests.builders import at, host, live, report, spec, with_feature
+from tests.builders import at, host, in_state, live, report, spec, with_feature
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
 from tests.unit.workers.test_memory_planning import make_trained_profile
@@ -250,7 +250,8 @@ def test_failed_automatic_handover_causes_no_restart() -> None:
     planned = again(begun, observations, now=at(2401))
     assert planned.next is not None
     assert planned.next.layout.tensor == 2
-    late = again(planned, observations, now=at(2500))
+    transferring = {number: in_state(each, "forming") for number, each in observations.items()}
+    late = again(again(planned, transferring, now=at(2402)), transferring, now=at(2500))
     assert late.next is not None
     assert (late.next.number, late.next.hosts, late.next.is_closing) == (3, (1, 2, 3, 4), False)
     assert (late.next.layout, late.job.refused_layout) == (

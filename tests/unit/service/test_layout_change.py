@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import msgspec
+import pytest
 
 from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Decision
@@ -12,7 +13,7 @@ from service.control.scheduling.claims import Offer
 from service.control.state.job import Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
-from tests.builders import at, host, job, killed, live, report, spec, with_feature
+from tests.builders import at, host, in_state, job, killed, live, report, spec, with_feature
 from tests.messages import has_code
 from tests.unit.service.test_decide import texts
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
@@ -140,9 +141,24 @@ def test_failed_handover_keeps_the_state_on_the_old_ranks() -> None:
     assert decision.next is not None
     assert (decision.next.number, decision.next.is_closing) == (3, True)
     assert decision.next.layout == spec_model.Layout()
-    late = again(taken_over(), {1: ready(1, 0), 2: ready(2, 1)}, now=at(1000))
-    assert late.next is not None
-    assert late.next.is_closing
+
+
+@pytest.mark.parametrize("state", ["training", "evaluating"])
+def test_the_timeout_of_a_handover_starts_after_the_last_step(state: str) -> None:
+    def is_given_up(decision: Decision) -> bool:
+        assert decision.next is not None
+        return decision.next.is_closing
+
+    transferring = {1: in_state(ready(1, 0), "forming"), 2: in_state(ready(2, 1), "forming")}
+    waiting = again(taken_over(), transferring | {2: in_state(ready(2, 1), state)}, now=at(1000))
+    begun = again(waiting, transferring, now=at(2000))
+    slow = again(begun, transferring, now=at(2059))
+    late = again(slow, transferring, now=at(2060))
+    assert [*map(is_given_up, (waiting, begun, slow, late))] == [False, False, False, True]
+    assert slow.requeue_time == at(2060)
+    done = again(slow, trains(1, 2, generation=2, lived=2), now=at(2060))
+    assert done.generation is not None
+    assert (done.generation.number, done.generation.symptom_at) == (2, None)
 
 
 def test_a_crash_during_the_handover_needs_no_restart_if_a_peer_reports_it_first() -> None:

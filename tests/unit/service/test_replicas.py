@@ -212,10 +212,11 @@ def test_failed_handover_falls_back_to_a_checkpoint(has_layout: bool) -> None:
     state, current, hosts = only_replica()
     layout = state.spec.layout
     current = replace(current, layout=layout if has_layout else None)
-    seen: dict[int, HostSeen] = {1: report(1), 2: report(2), 3: report(3, "ready", generation=0, received=0)}
+    seen: dict[int, HostSeen] = {number: report(number, "forming") for number in (1, 2, 3)}
     hosts = (hosts[0], replace(hosts[1], leaves=Reason("it is told to go")), Host(3, 1, "a", mesh_position=1))
     after = replace(current, number=2, state=GenerationState.PLANNED, hosts=(1, 3), leaving=(2,), layout=layout)
-    decision = turn(state, current, hosts, seen, after=after, seconds=999)
+    begun = turn(state, current, hosts, seen, after=after)
+    decision = turn(state, current, hosts, seen, after=begun.next, seconds=999)
     assert decision.next is not None
     assert (decision.next.is_closing, decision.job.refused_layout) == (True, None)
 

@@ -14,6 +14,8 @@ from workers.common.wire.progress import Progress
 from workers.common.wire.protocol import Layout
 
 Counts = dict[str, float]
+IN_STEPS = ("training", "evaluating", "saving")
+"""The states of a rank within a generation. Its activity page is meaningful only in these."""
 
 
 class Failure(msgspec.Struct, frozen=True):
