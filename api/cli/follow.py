@@ -45,7 +45,7 @@ REFRESH_SECONDS = 5.0
 OUTPUT_REFRESH_SECONDS = 0.5
 """Refresh interval while logs are shown, because new log lines do not change the job."""
 PROGRESS_LINE_SECONDS = 10.0
-"""Interval between lines of startup progress, for logs, which do not show the progress bar."""
+"""Interval between lines of progress, for logs, which do not show the progress bar."""
 STARTING: dict[str, Any] = {"LAUNCHING": "ranks", "RUNNING": "newcomers", "REGROUPING": "newcomers"}
 """The list resource that contains the starting ranks, by job phase."""
 BAR = 16
@@ -61,7 +61,7 @@ def follow(client: Client, job: str, console: Console, *, is_script: bool = Fals
         TextColumn("{task.fields[line]}", markup=False),
         TimeElapsedColumn(),
     )
-    feed = JobFeed(client, job)
+    feed = JobFeed(client, job, shows_steps=not console.is_interactive)
     status: Json = {}
     with Progress(*columns, console=console) as progress:
         bar = progress.add_task("", total=None, phase="WAITING", line="")
@@ -100,9 +100,11 @@ def _update_bar(progress: Progress, bar: TaskID, status: Json, client: Client, j
 class JobFeed:
     """Cursors into a job's events and logs, so that each entry is printed once."""
 
-    def __init__(self, client: Client, job: str) -> None:
+    def __init__(self, client: Client, job: str, *, shows_steps: bool) -> None:
         self._client = client
         self._job = job
+        self._shows_steps = shows_steps
+        self._shown_step = 0
         self._after = 0
         self._printed = {"submitted", ""}
         self._last_line = 0
@@ -110,7 +112,7 @@ class JobFeed:
         self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
 
     def news(self, status: Json) -> Iterator[str]:
-        """Yield lines for new events, a changed waiting reason, startup progress and a controller outage."""
+        """Yield lines for new events, a changed waiting reason, progress and a controller outage."""
         reason = status["reason"]
         failure = (status["failure"] or {}).get("text")
         events = self._client.rows(self._job, "events", after=self._after)
@@ -128,14 +130,21 @@ class JobFeed:
         if status["phase"] == "WAITING" and reason not in self._printed:
             self._printed.add(reason)
             yield _format_event(status["as_of"], display_phase(status), reason)
-        progress = _get_startup_progress(status)
-        if progress and time.monotonic() >= self._next_progress:
+        if time.monotonic() >= self._next_progress and (progress := self._take_progress(status)):
             self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
             yield _format_event(status["as_of"], display_phase(status), progress)
         warning = stale_warning(status)
         if warning is not None and not self._is_stale:
             yield warning
         self._is_stale = warning is not None
+
+    def _take_progress(self, status: Json) -> str:
+        """Return the startup progress or, if there is no progress bar, a step that was not shown yet."""
+        has_new_step = status["phase"] == "RUNNING" and status["step"] != self._shown_step
+        if not (self._shows_steps and has_new_step):
+            return _get_startup_progress(status)
+        self._shown_step = status["step"]
+        return "  ".join(progress_items(status))
 
     def output(self) -> Iterator[str]:
         """Yield the new log lines of rank 0 in pages, because each print redraws the progress bar."""

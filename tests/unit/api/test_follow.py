@@ -1,6 +1,7 @@
 """Terminal display of a followed job's progress and waiting reasons."""
 
 import io
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -56,6 +57,18 @@ def test_a_watched_job_may_have_any_metric_names() -> None:
     text = shown(Watched(JOB | {"reason": "[/x]", "metrics": {"loss[/x]": 1.0}}))
     assert "loss[/x] 1" in text
     assert "a [/b]" in text
+
+
+@pytest.mark.parametrize(("is_terminal", "interval", "steps"), [(False, 0, [1, 2]), (False, 100, []), (True, 0, [])])
+def test_redirected_output_has_a_line_for_new_steps(
+    monkeypatch: pytest.MonkeyPatch, is_terminal: bool, interval: float, steps: list[int]
+) -> None:
+    monkeypatch.setattr("api.cli.follow.PROGRESS_LINE_SECONDS", interval)
+    running = JOB | {"phase": "RUNNING", "as_of": ago(0), "metrics": {"loss": 2.5}}
+    watched = Watched(*(running | {"step": step} for step in (0, 1, 1, 2)), JOB)
+    output = io.StringIO()
+    follow(cast(Client, watched), "j1", Console(file=output, force_interactive=is_terminal, markup=False))
+    assert re.findall(r"\d  RUNNING +(.*)", output.getvalue()) == [f"{step}/3  loss 2.5" for step in steps]
 
 
 def test_controller_outage_is_reported_once() -> None:
