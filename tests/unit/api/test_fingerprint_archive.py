@@ -134,7 +134,7 @@ def test_a_replay_gets_the_digests_and_finds_the_details(tmp_path, database):
         texts = read_request(bench.storage, replay).fingerprints
         assert [step for step, text in texts.items() if Fingerprint.from_text(text).has_details] == [*range(256, 291)]
         assert load_details(bench.storage, job, texts) == {step: create_fingerprint(step) for step in range(1, 291)}
-        rewards = [locate_rewards(job, step, "train") for step in (0, 1, 290, 291)]
+        rewards = [locate_rewards(job, step, "train") for step in (0, 1, 2, 291)]
         for key in rewards:
             bench.storage.put(key, b"{}")
         archive = zipfile.ZipFile(io.BytesIO(bench.user.get(f"/v1/jobs/{job}/replay/inputs?step=290").content))

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -13,6 +14,7 @@ from api.client import Client
 from tests.builders import NOW
 from tests.unit.api.ended_jobs import end, submit
 from workers.common.storage import rollouts
+from workers.common.storage.folder import FolderStorage
 from workers.common.storage.rollouts import ShownCompletion, ShownGroup, put_shown_group
 from workers.common.wire.reports import Record
 
@@ -78,6 +80,17 @@ def test_a_damaged_or_huge_record_is_reported_and_a_page_is_bounded(bench, clien
     exported = run("metrics", job, "--completions", "--csv")
     assert exported.stderr.count("warning") == len(damaged)
     assert [row["step"] for row in csv.DictReader(io.StringIO(exported.stdout))] == ["9", "9"]
+
+
+def test_a_replay_lists_only_the_rewards_of_its_steps(tmp_path):
+    storage = Mock(wraps=FolderStorage(tmp_path))
+    keys = [rollouts.locate_rewards("j", step, name) for step in range(1, 6) for name in ("train", "validation")]
+    for key in keys:
+        storage.put(key, b"{}")
+    assert rollouts.list_reward_keys(storage, "j", 2, 3) == keys[2:6]
+    assert rollouts.list_reward_keys(storage, "without-rollouts", 1, 1000) == []
+    listed = [FolderStorage(tmp_path).list(*call.args) for call in storage.list.call_args_list]
+    assert listed == [keys[2:4], keys[4:6], []]
 
 
 def test_the_cli_prints_completions_as_inert_text(bench, client):

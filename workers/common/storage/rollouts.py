@@ -1,6 +1,7 @@
 """Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see."""
 
 from collections.abc import Iterable
+from itertools import chain, takewhile
 
 import msgspec
 
@@ -48,13 +49,13 @@ def rewards_folder(job: str) -> str:
 
 def locate_rewards(job: str, step: int, name: str) -> str:
     """Return the key of a `RewardRecord`. `name` identifies the batch and its tokens."""
-    return f"{rewards_folder(job)}/{step:016d}/{name}.json"
+    return f"{_locate_step(job, step)}/{name}.json"
 
 
 def list_reward_keys(storage: Storage, job: str, first: int, last: int) -> list[str]:
-    """Return the keys of the rewards of these steps."""
-    begin, end = (f"{rewards_folder(job)}/{step:016d}" for step in (first, last + 1))
-    return [key for key in storage.list(rewards_folder(job)) if begin <= key < end]
+    """Return the keys of the rewards of these steps. Every step with rollouts has some, so other jobs take one call."""
+    listings = (storage.list(_locate_step(job, step)) for step in range(first, last + 1))
+    return [*chain.from_iterable(takewhile(bool, listings))]
 
 
 def read_rewards(storage: Storage, key: str) -> Scores | None:
@@ -97,6 +98,10 @@ def list_shown_groups(storage: Storage, job: str, steps: Iterable[int]) -> list[
         if size >= MAX_SHOWN_BYTES:
             break
     return rows
+
+
+def _locate_step(job: str, step: int) -> str:
+    return f"{rewards_folder(job)}/{step:016d}"
 
 
 def _locate_group(job: str, step: int) -> str:
