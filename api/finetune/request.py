@@ -30,7 +30,9 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Timeout
 from workers.common.spec.model import JobFields, Layout, Priority, Section
 from workers.common.spec.validation import PLACEHOLDERS, SpecDraft
-from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option
+from workers.recipes.finetune.objectives import OBJECTIVES
+from workers.recipes.finetune.objectives.objective import Objective
+from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option, drop_nulls
 from workers.recipes.finetune.settings import Params, read_params, split_reward
 
 Json = dict[str, Any]
@@ -153,23 +155,28 @@ def read_on_policy(spec: Json) -> Params | None:
     return None
 
 
+def find_objective(spec: Json) -> type[Objective]:
+    """Return the objective whose default metric judges a job. Other programs than the recipe get the base class."""
+    with suppress(ValueError):
+        if isinstance(spec.get("params"), dict):
+            return OBJECTIVES.get(read_params(spec["params"]).objective, Objective)
+    return Objective
+
+
 def _choose_default_batch(spec: Json) -> int:
     params = read_on_policy(spec)
     return _round_up(ON_POLICY_BATCH, params.group_size) if params else int(SPEC_DEFAULTS[GLOBAL_BATCH])
 
 
 def _add_on_policy_defaults(request: RecipeRequest, spec: Json) -> Json:
-    """Give a step whole groups. With rewards, judge the model by them: the loss is near zero whatever it learns."""
-    params = read_on_policy(spec)
-    if params is None:
+    """Give a step whole groups, and monitor the objective's metric."""
+    if read_on_policy(spec) is None:
         return spec
     defaults: Json = {} if request.has_batch_size else {GLOBAL_BATCH: _choose_default_batch(spec)}
     is_monitored = spec.get("keep_best") or spec.get("early_stopping")
-    if params.reward and is_monitored and not request.has_override("keep_best"):
-        defaults["keep_best"] = {"metric": "eval_reward", "mode": "max"}
-    detects_spikes = spec.get("on_anomaly") in ("skip", "rollback")
-    if params.reward and detects_spikes and isinstance(limits := spec.get("anomaly") or {}, dict):
-        defaults["anomaly"] = {"loss_factor": 0} | limits
+    if is_monitored and not request.has_override("keep_best"):
+        objective = find_objective(spec)
+        defaults["keep_best"] = drop_nulls({"metric": objective.metric, "mode": objective.mode})
     return spec | defaults
 
 
@@ -197,7 +204,7 @@ def apply_options(request: RecipeRequest, spec: Json, converted: Iterable[str] =
         "ranks": {"initial": ranks, "max": given.pop("max_ranks", ranks)},
         "layout": sharding and {"optimizer": sharding},
         "early_stopping": patience and {"patience": patience},
-        "keep_best": {"metric": "eval_loss"} if given.pop("keep_best", False) else None,
+        "keep_best": {"metric": Objective.metric} if given.pop("keep_best", False) else None,
     }
     if "steps" in given:
         spec["epochs"] = None

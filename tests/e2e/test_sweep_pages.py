@@ -26,12 +26,13 @@ def test_a_sweep_from_the_form_shows_its_first_rung(site, locale):
     names = page.locator("#new-sweep [name]").evaluate_all("(inputs) => inputs.map((input) => input.name)")
     assert set(names) >= SweepSpec.model_fields.keys()
     metric = page.locator("[name=metric]")
+    expect(metric).to_be_empty()  # the default depends on the job's objective
     for space, problem in (("seed = 1\nseed = 2", "seed"), ("seed = 1, 2", "eval_accuracy")):  # it needs a mode
         page.locator("[name=space]").fill(space)
         metric.fill("eval_accuracy")
         metric.press("Enter")
         expect(page.locator("#notice")).to_contain_text(problem)
-    metric.fill("eval_loss")
+    metric.clear()
     page.locator("[name=team]").select_option("nlp")
     for name, value in {"name": "renamed", "seed": 2**53 + 1, "rungs": 3}.items():
         page.locator(f"#new-sweep [name={name}]").fill(str(value))

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Depends, Query, Request
 
 from api.finetune.report import explain_option_error
-from api.finetune.request import read_on_policy
+from api.finetune.request import find_objective
 from api.rest.access import Caller, resolve_team
 from api.rest.audit_log import READ_METHODS, annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -106,12 +106,12 @@ def submit_sweep(
 
 
 def _choose_default_metric(sweep: SweepSpec) -> None:
-    """Rank the trials of GRPO by their held-out reward, since they report no validation loss."""
-    params = sweep.job.get("params")
-    is_grpo = isinstance(params, dict) and params.get("objective") == "grpo" and read_on_policy(sweep.job) is not None
-    if is_grpo and "metric" not in sweep.model_fields_set:
-        sweep.metric = "eval_reward"
-        sweep.mode = sweep.mode or "max"
+    """Rank the trials by the metric of their objective, unless the sweep names another."""
+    objective = find_objective(sweep.job)
+    if "metric" not in sweep.model_fields_set:
+        sweep.metric = objective.metric
+    if sweep.metric == objective.metric:
+        sweep.mode = sweep.mode or objective.mode
 
 
 def _read_spec(job: str, back: Backend, by: Submitter) -> Json:

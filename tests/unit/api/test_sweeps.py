@@ -38,7 +38,14 @@ def test_a_grid_sets_each_combination_and_seed_once(bench):
     assert "sweep_controls_job" in bench.user.post(f"/v1/jobs/{jobs[0]['id']}/resume").text
 
 
-@pytest.mark.parametrize(("fields", "goal"), [({}, ["eval_reward", "max"]), ({"metric": "loss"}, ["loss", "min"])])
+@pytest.mark.parametrize(
+    ("fields", "goal"),
+    [
+        ({}, ["eval_reward", "max"]),
+        ({"metric": "eval_reward"}, ["eval_reward", "max"]),
+        ({"metric": "loss"}, ["loss", "min"]),
+    ],
+)
 def test_grpo_is_ranked_by_its_held_out_reward_by_default(bench, fields, goal):
     params = {"model": "/model", "data": "/prompts.jsonl", "objective": "grpo", "reward": "exact"}
     sweep = post(bench, job={"params": params}, space={"seed": [1, 2]}, **fields).json()["id"]

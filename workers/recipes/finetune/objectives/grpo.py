@@ -12,6 +12,9 @@ if TYPE_CHECKING:
 class GroupRelative(OnPolicy):
     """A completion's advantage is its reward relative to those of the other completions of its prompt."""
 
+    metric = "eval_reward"  # the loss is near zero whatever the model learns
+    mode = "max"
+
     def create_reference(self, ctx: "Context", model: Model) -> Model | None:
         """Return the initial model if there is a KL term."""
         return model.create_reference() if self.params.kl_beta else None

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from ..settings import Params
 
@@ -29,6 +29,11 @@ class Model:
 
 class Objective(ABC):
     """What a job learns from its records. To refuse an option, raise ValueError in `__init__`."""
+
+    metric = "eval_loss"
+    """The default metric of `keep_best`, early stopping and sweeps."""
+    mode: Literal["max"] | None = None
+    """Whether its highest value is best. None for a loss."""
 
     def __init__(self, params: Params) -> None:
         self.params = params
