@@ -131,6 +131,9 @@ def try_rewards(dry_run: Json, paths: Mapping[str, Path]) -> Json:
                 messages = preview["notes"] if is_missing else preview["reward_test"]["errors"]
                 why = Reason.of("reward_untested", why=why) if is_missing else why
                 messages.append({"text": str(why), "parts": why.parts})
+            elif len(values := {each["rewards"][name] for each in preview["reward_test"]["completions"]}) == 1:
+                why = Reason.of("reward_equal_values", name=source.label, value=str(values.pop()))
+                preview["notes"].append({"text": str(why), "parts": why.parts})
     return dry_run | {"preview": preview}
 
 

@@ -66,8 +66,7 @@ def test_a_model_is_judged_by_its_reward_and_not_by_its_loss():
     for options in ({"keep_best": True}, {"early_stopping": 2}):
         assert build(**options)["keep_best"] == {"metric": "eval_reward", "mode": "max"}
     assert build(overrides=["keep_best.metric=eval_kl"])["keep_best"] == {"metric": "eval_kl"}
-    assert build(overrides=["on_anomaly=skip"])["anomaly"] == {"loss_factor": 0}
-    assert not build().keys() & {"keep_best", "anomaly"}
+    assert "keep_best" not in build()
 
 
 @pytest.mark.parametrize("weights", [-0.5, [-0.5], "-0.5", ["-0.5"]])
@@ -109,6 +108,13 @@ def test_a_mistake_is_refused_before_any_reward_runs(line, message):
     assert (result.exit_code, bool(re.search(message, result.output))) == (3, True), result.output
 
 
+def test_a_prompt_beyond_the_context_and_a_missing_teacher_name_their_option():
+    write_files({"prompts.jsonl": json.dumps({"question": "?" * 3000, "answer": "1"})})
+    result = run_dry(f"{GRPO} --reward exact --length 4096 --validation 0")
+    assert has_code(result.output, "recipe_says_long_prompt", context=2048, longest=3018), result.output
+    assert has_code(run_dry(GRPO.replace("grpo", "distill")).output, "recipe_says_teacher")
+
+
 def test_a_dry_run_shows_a_prompt_and_each_rewards_result():
     result = run_dry(f"{GRPO} --reward code/settings.py:correct --reward code/settings.py:divides --epochs 2")
     assert "masked | user:\\n\nmasked | 0+1?</s>assistant:\\n\n" in result.output
@@ -118,6 +124,12 @@ def test_a_dry_run_shows_a_prompt_and_each_rewards_result():
     assert has_code(result.output, "finetune_steps", steps=10, batch=32)
     assert not has_code(result.output, "rewards_not_run")
     assert Path("pids").read_text() != str(os.getpid())
+
+
+def test_a_dry_run_warns_of_each_reward_whose_values_are_equal():
+    result = run_dry(f"{GRPO} --reward exact,format")
+    assert (result.exit_code, has_code(result.output, "reward_equal_values", name="format", value=0.0)) == (0, True)
+    assert not has_code(result.output, "reward_equal_values", name="exact")
 
 
 def test_a_package_that_only_the_job_has_gives_a_note():

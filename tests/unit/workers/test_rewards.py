@@ -121,9 +121,15 @@ def has_ended(pid):
 def test_functions_for_trl_run_unchanged(start, capfd):
     asked = request("a", "bb", "ccc", "dddd", columns=[{"level": 7}, {}])
     asked = replace(asked, prompts=["p", [{"role": "user", "content": "q"}]])
-    scores = start("inspects", "waits", "pooled", "partial").score(asked, lambda: None)
+    rewards = start("inspects", "waits", "pooled", "partial")
+    scores = rewards.score(asked, lambda: None)
     assert scores.rewards == [[7, 1, 2, 0.5], [7, 0, 4, 1], [None, 1, 6, 0.5], [None, 0, 8, 0.5]]
     assert (scores.failures, scores.error, scores.metrics) == (0, "", {"two lines": 1.5})
+    assert capfd.readouterr() == (
+        "",
+        f"muster-reply {{}}{Reason.of('reward_extra_dropped', name='rewards.py:inspects')}\n",
+    )
+    rewards.score(asked, lambda: None)
     assert capfd.readouterr() == ("", "muster-reply {}")
 
 

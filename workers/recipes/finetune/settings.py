@@ -1087,7 +1087,12 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     if objective == "dpo":
         return {"learning_rate": (LORA_LEARNING_RATE if uses_lora else LEARNING_RATE) / 10} | values
     if objective == "distill":  # no completions are compared, so a step gains more from further prompts
-        require(values.get("teacher"), "params.teacher", values.get("teacher"), "a model id or folder")
+        require(
+            values.get("teacher"),
+            "params.teacher",
+            values.get("teacher"),
+            "the model id or folder of a teacher; give it with --teacher",
+        )
         rate = DISTILL_LORA_LEARNING_RATE if uses_lora else DISTILL_LEARNING_RATE
         values = {"learning_rate": rate, "group_size": 1} | values
     if objective in ON_POLICY:
@@ -1103,7 +1108,11 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
 def require_context(params: Params, config: Mapping[str, Any], longest: int) -> None:
     """Raise ValueError unless the longest prompt and a whole completion fit the model's context."""
     context = config.get("max_position_embeddings")
-    fits = not isinstance(context, int) or longest + params.max_completion_length <= context
+    if not isinstance(context, int):
+        return
+    expected = f"less than the model's context of {context} tokens, to drop long prompts; the longest has {longest}"
+    require(longest < context, "params.length", params.length, expected)
+    fits = longest + params.max_completion_length <= context
     expected = (
         f"at most the model's context of {context} tokens minus the longest prompt's {longest}; "
         "lower it, or lower params.length to drop long prompts"

@@ -154,6 +154,10 @@ def check_signature(function: Callable[..., Any], arguments: Mapping[str, Any]) 
 def call_function(function: Callable[..., Any], request: Mapping[str, Any]) -> dict[str, Any]:
     """Return the reply to a call."""
     metrics: dict[str, list[float]] = {}
+    extra_columns: list[object] = []
+
+    def log_extra(column: str, values: object) -> None:  # noqa: ARG001
+        extra_columns.append(column)
 
     def log_metric(name: str, value: float) -> None:
         values = metrics.setdefault(clean_text(name, MAX_METRIC_CHARACTERS) or "_", [])
@@ -163,7 +167,7 @@ def call_function(function: Callable[..., Any], request: Mapping[str, Any]) -> d
             values.append(float(value))
 
     state = SimpleNamespace(**request["state"], log_history=[], is_world_process_zero=True, is_local_process_zero=True)
-    hooks = {"trainer_state": state, "log_metric": log_metric, "log_extra": lambda column, values: None}
+    hooks = {"trainer_state": state, "log_metric": log_metric, "log_extra": log_extra}
     arguments = request["arguments"] | hooks
     count = len(arguments["completions"])
     check_signature(function, arguments)
@@ -182,7 +186,7 @@ def call_function(function: Callable[..., Any], request: Mapping[str, Any]) -> d
         if hasattr(signal, "alarm"):
             signal.alarm(0)  # one that the function has left would interrupt another
     means = [(name, math.fsum(values) / len(values)) for name, values in metrics.items() if values]
-    return convert_rewards(result, count) | {"metrics": means}
+    return convert_rewards(result, count) | {"metrics": means, "has_extra": bool(extra_columns)}
 
 
 def convert_rewards(result: object, count: int) -> dict[str, Any]:

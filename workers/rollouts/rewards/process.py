@@ -134,6 +134,8 @@ class RewardProcess:
         self._child: Child | None = None
         self._proven: set[int] = set()
         """The functions that have returned a valid result. Their later mistakes only lose rewards."""
+        self._logging_extra: set[int] = set()
+        """The functions whose calls of `log_extra` have been reported."""
 
     def score(self, request: RewardRequest, poll: Callable[[], None]) -> Scores:
         """Return the rewards. `poll` is polled meanwhile, and may raise to abort.
@@ -227,6 +229,9 @@ class RewardProcess:
         if "error" in reply:
             raise self._convert_error(reply, source)
         self._proven.add(index)
+        if reply["has_extra"] and index not in self._logging_extra:
+            self._logging_extra.add(index)
+            sys.stderr.write(Reason.of("reward_extra_dropped", name=source.label) + "\n")
         column.rewards[part.start : part.stop] = reply["rewards"]
         column.failures -= len(part) - len(reply["not_finite"])
         column.metrics += reply["metrics"]
