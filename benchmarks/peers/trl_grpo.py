@@ -1,6 +1,7 @@
 """Baseline for GRPO: TRL's GRPOTrainer in fp32. Launched by torch_run with a JSON request.
 
-With `completions`, it takes SGD steps on those, and saves the last gradients. Otherwise it trains and evaluates.
+With `completions`, it takes SGD steps on those, the last from the given `weights`, and saves each step's gradients.
+Otherwise it trains and evaluates.
 """
 
 import argparse
@@ -18,7 +19,7 @@ import trl
 from finetune_reference import load_model
 from llama_step import keep_heap
 from pyarrow import Table
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 Json = dict[str, Any]
 SETTINGS = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False, "logging_steps": 1}
@@ -26,21 +27,38 @@ SETTINGS |= {"save_strategy": "no", "report_to": [], "disable_tqdm": True, "pad_
 
 
 class Observer(transformers.TrainerCallback):  # type: ignore[misc]
-    """Keeps the time at which each step ends, and its gradients if they are wanted."""
+    """Keeps the time at which each step ends."""
 
-    def __init__(self, keeps_gradients: bool) -> None:
-        self.keeps_gradients = keeps_gradients
-        self.gradients: dict[str, torch.Tensor] = {}
+    def __init__(self) -> None:
         self.times = [time.perf_counter()]
-
-    def on_pre_optimizer_step(self, *_: Any, model: torch.nn.Module, **__: Any) -> None:
-        """Copy the gradients."""
-        if self.keeps_gradients:
-            self.gradients = {name: x.grad.clone() for name, x in model.named_parameters() if x.grad is not None}
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         """Note the time."""
         self.times.append(time.perf_counter())
+
+
+class GradientSaver(transformers.TrainerCallback):  # type: ignore[misc]
+    """Saves each step's gradients, and loads weights before the last step. Both have the names of Muster's export."""
+
+    def __init__(self, request: Json, model: torch.nn.Module) -> None:
+        self.request = request
+        self.trained = {
+            name.removeprefix("base_model.model.").replace(".default", ""): each
+            for name, each in model.named_parameters()
+            if each.requires_grad
+        }
+
+    def on_step_begin(self, _: Any, state: transformers.TrainerState, *__: Any, **___: Any) -> None:
+        """Load the weights."""
+        if state.global_step + 1 == state.max_steps:
+            weights = load_file(self.request["weights"])
+            for name, each in self.trained.items():
+                each.data.copy_(weights[name])
+
+    def on_pre_optimizer_step(self, _: Any, state: transformers.TrainerState, *__: Any, **___: Any) -> None:
+        """Save the gradients."""
+        gradients = {name: each.grad for name, each in self.trained.items() if each.grad is not None}
+        save_file(gradients, f"{self.request['gradients']}-{state.global_step + 1}")
 
 
 def read_dataset(path: str) -> datasets.Dataset:
@@ -86,16 +104,15 @@ def main() -> None:
     options, _ = parser.parse_known_args()
     request = options.request
     keep_heap()
-    torch.set_num_threads(request.get("threads", 1))
+    torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # as Muster does
-    observer = Observer("completions" in request)
+    observer = Observer()
     trainer = create_trainer(request, observer)
     trainer.remove_callback(transformers.PrinterCallback)
     if "completions" in request:
         fix_completions(trainer, request["completions"])
+        trainer.add_callback(GradientSaver(request, trainer.model))
     trainer.train()
-    if "completions" in request:
-        save_file(observer.gradients, request["gradients"])
     if "validation" in request:
         trainer.evaluate()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024

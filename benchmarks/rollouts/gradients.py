@@ -1,6 +1,9 @@
 """Gradients on fixed completions, compared with TRL's trainer. Run this module to regenerate the tests' fixtures.
 
-Both take one SGD step, so that the policy differs from the reference. The gradients of the second are compared.
+Muster takes one SGD step, so that the policy differs from the reference, and both compute the gradient at the
+resulting weights. TRL also computes one after a step of its own. That gradient has no goal, because the model
+amplifies the rounding of the step: with Gated DeltaNet, TRL's is 8e-5 from its own result in float64. With full
+attention, most of Muster's error comes from MindSpore's CPU softmax, whose relative error is up to 6e-6.
 """
 
 import json
@@ -43,6 +46,9 @@ CASES: Mapping[str, tuple[str, Json]] = {
     "unscaled": ("qwen3_5_text", LORA | {"scale_rewards": "none"}),
 }
 """Each case's model and options."""
+FIXTURE_CASES = ("defaults", "kl", "full-kl")
+"""A fixture holds for the weights after the first step, which another CPU rounds differently. Gated DeltaNet
+amplifies that difference twentyfold, so only the benchmark has its case."""
 TRL_NAMES = {"kl_beta": "beta", "group_size": "num_generations"}
 SHARED_NAMES = ("temperature", "scale_rewards", "mask_truncated_completions", "max_completion_length")
 
@@ -90,16 +96,23 @@ def run_trl(request: Json) -> Json:
     return run_torch(str(ROOT / "benchmarks/peers/trl_grpo.py"), 1, [json.dumps(request)], timedelta(minutes=30))
 
 
-def compute_trl_gradients(folder: Path, case: str) -> dict[str, Array]:
-    """Return TRL's gradients, under the names of Muster's export."""
+def compute_trl_gradients(folder: Path, case: str, weights: Path) -> list[dict[str, Array]]:
+    """Return TRL's gradients at these weights, and after its own first step."""
     spec = describe_case(folder, case)
-    request = convert_params(spec["params"]) | {"completions": list_completions(), "gradients": str(folder / "found")}
+    request = convert_params(spec["params"]) | {"completions": list_completions()}
+    request |= {"weights": str(weights), "gradients": str(folder / "found")}
     request["settings"] |= {"optim": "sgd", "learning_rate": RATES[0], "lr_scheduler_type": "constant"}
-    request["settings"] |= {"max_grad_norm": 0, "max_steps": len(RATES), "shuffle_dataset": False}
+    request["settings"] |= {"max_grad_norm": 0, "max_steps": 3, "shuffle_dataset": False}
     request["settings"] |= {"per_device_train_batch_size": 6, "gradient_accumulation_steps": 2}
     run_trl(request)
-    found = load_file(folder / "found")
-    return {name.removeprefix("base_model.model.").replace(".default", ""): each for name, each in found.items()}
+    return [load_file(folder / f"found-{step}") for step in (3, 2)]
+
+
+def run_case(case: str) -> list[dict[str, Array]]:
+    """Return Muster's gradients, and the results of `compute_trl_gradients`."""
+    with TemporaryDirectory() as ours, TemporaryDirectory() as theirs:
+        found = compute_gradients(Path(ours), case)
+        return [found, *compute_trl_gradients(Path(theirs), case, Path(ours, "step-1", "weights.safetensors"))]
 
 
 def measure_errors(found: Mapping[str, Array], expected: Mapping[str, Array]) -> tuple[float, float]:
@@ -118,16 +131,15 @@ def locate_fixture(case: str) -> Path:
 def check_gradients(report: Report) -> None:
     """Compare all cases with TRL."""
     for case, (model, _) in CASES.items():
-        with TemporaryDirectory() as ours, TemporaryDirectory() as theirs:
-            whole, worst = measure_errors(
-                compute_gradients(Path(ours), case), compute_trl_gradients(Path(theirs), case)
-            )
-        goal = f"{model}, {case}: gradient within {TOLERANCE} of TRL's, and each tensor within {TENSOR_TOLERANCE}"
-        report.goal(goal, f"{whole:.1e}, {worst:.1e}", whole <= TOLERANCE and worst <= TENSOR_TOLERANCE)
+        found, expected, after_own_step = run_case(case)
+        whole, worst = measure_errors(found, expected)
+        drift, _ = measure_errors(found, after_own_step)
+        report.row(f"{model}, {case}: gradient's difference from TRL's after a step of each", f"{drift:.2e}", "", "")
+        goal = f"{model}, {case}: gradient within {TOLERANCE} of TRL's at equal weights"
+        is_met = whole <= TOLERANCE and worst <= TENSOR_TOLERANCE
+        report.goal(f"{goal}, and each tensor within {TENSOR_TOLERANCE}", f"{whole:.1e}, {worst:.1e}", is_met)
 
 
 if __name__ == "__main__":
-    for name in CASES:
-        with TemporaryDirectory() as scratch:
-            locate_fixture(name).parent.mkdir(exist_ok=True)
-            save_file(compute_trl_gradients(Path(scratch), name), locate_fixture(name))
+    for name in FIXTURE_CASES:
+        save_file(run_case(name)[1], locate_fixture(name))

@@ -18,11 +18,11 @@ TOGETHER = {"lora": 3, "parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperatu
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("case", gradients.CASES)
+@pytest.mark.parametrize("case", gradients.FIXTURE_CASES)
 def test_gradients_match_trl(tmp_path, case):
     found = gradients.compute_gradients(tmp_path, case)
     whole, worst = gradients.measure_errors(found, load_file(gradients.locate_fixture(case)))
-    assert whole < 3 * gradients.TOLERANCE  # MindSpore's exp alone is off by up to 4e-6
+    assert whole < gradients.TOLERANCE
     assert worst < gradients.TENSOR_TOLERANCE
 
 

@@ -74,6 +74,8 @@ def test_missing_rewards_count_neither_in_their_group_nor_in_the_metrics():
     params = read_params(GRPO | {"reward_weights": "1,3"})
     advantages, metrics = assess_rewards(rewards, params)
     np.testing.assert_allclose(advantages, np.array([-1, 1, 0, 0, 0, 0, 0, 0, 0]) / (2**0.5 + 1e-4), atol=0)
+    unscaled, _ = assess_rewards(rewards, read_params(GRPO | {"reward_weights": "1,3", "scale_rewards": "none"}))
+    assert unscaled.tolist() == [-1, 1, 0, 0, 0, 0, 0, 0, 0]
     expected = {"reward": 24.3 / 6, "rewards/f_1": 6.3 / 6, "rewards/f_2": 6 / 5, "frac_reward_zero_std": 2 / 3}
     assert metrics == pytest.approx(expected | {"reward_std": np.std([1, 3, 20, 0.1, 0.1, 0.1], ddof=1)})
 
