@@ -164,6 +164,7 @@ MECHANISMS = {
         ],
         repeats=[
             "isolation/test_training.py::test_a_fine_tune_keeps_its_hash_and_replays",
+            "isolation/test_training.py::test_rewards_run_as_the_team_and_a_replay_reuses_them",
             "isolation/test_training.py::test_an_environment_shares_mindspore_and_keeps_the_hash",
         ],
         sample=SERVICE,

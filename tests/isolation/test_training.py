@@ -45,6 +45,17 @@ from mindspore.dataset import NumpySlicesDataset
 assert len([*NumpySlicesDataset([1, 2]).map(lambda x: x, python_multiprocessing=True, num_parallel_workers=2)]) == 2
 os.symlink(sys.argv[1], "link")
 """
+REWARDS = """
+import os, random, time
+from pathlib import Path
+
+def lucky(completions, completion_ids, trainer_state, log_metric, **_):
+    log_metric("uid", os.getuid())
+    log_metric("bonus", float(Path("bonus.txt").read_text()))
+    if trainer_state.global_step == 1 and len(completions) == 4:
+        time.sleep(600)  # the rank must be able to kill this process, and to start another
+    return [random.SystemRandom().random() for _ in completions]
+"""
 
 
 def finish(muster, job):
@@ -136,6 +147,22 @@ def test_a_fine_tune_keeps_its_hash_and_replays(converted, unisolated_hash):
     assert finish(converted.muster, made["id"]) == unisolated_hash
     client.wait(client.replay(made["id"], 2)["id"], 120)
     assert client.replays(made["id"])["items"][0]["outcome"] == "confirmed"
+
+
+def test_rewards_run_as_the_team_and_a_replay_reuses_them(converted, tmp_path):
+    client = converted.muster.client
+    (tmp_path / "rewards.py").write_text(REWARDS)
+    (tmp_path / "bonus.txt").write_text("7")
+    options = {"objective": "grpo", "reward": [f"{tmp_path}/rewards.py:lucky", "math"], "reward_timeout": 5}
+    options |= {"group_size": 2, "global_batch_size": 4, "rollout_batch_size": 4, "max_completion_length": 4}
+    made = client.finetune(converted.shared / "base", converted.shared / "chats.jsonl", **options, **FINETUNE)
+    finish(converted.muster, job := made["id"])
+    metrics = client.job(job)["metrics"]
+    assert (int(metrics["logged/uid"]) in IDS, metrics["logged/bonus"], metrics["reward_failures"]) == (True, 7, 0)
+    assert any(has_code(row["text"], "reward_timed_out") for row in client.rows(job, "logs"))
+    assert [len(row["completions"]) for row in client.rows(job, "rollouts")] == [2, 2]
+    client.wait(client.replay(job, 2)["id"], 120)
+    assert client.replays(job)["items"][0]["outcome"] == "confirmed"
 
 
 def test_the_preview_of_a_fine_tune_runs_as_the_team(converted):
