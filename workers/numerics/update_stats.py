@@ -1,7 +1,8 @@
 """The gradient statistics of a step, assembled from arrays in the order of the gradients' names.
 
-Each gradient's squared norm and digest are sent by one of the ranks that hold it, so the traffic does not depend on
-the number of ranks. The other holders send a checksum, which shows whether their copies are equal.
+Each gradient's squared norm is sent by one of the ranks that hold it, so the traffic does not depend on the number of
+ranks. Only sums of digests are needed, so a block's gradients with the same holders send one. The other holders send a
+checksum, which shows whether their copies are equal.
 """
 
 import math
@@ -85,17 +86,33 @@ class GradientOrder:
         self.blocks = tuple(sorted(members))
         self._by_block = np.array([*chain.from_iterable(members[block] for block in self.blocks)], np.intp)
         self._block_bounds: Indices = np.cumsum([0, *(len(members[block]) for block in self.blocks)])
+        self.owners = np.empty(self.size, np.intp)
+        """The last partition that has each gradient."""
+        self.owners[self.positions] = np.repeat(np.arange(len(partitions)), np.diff(self.bounds))
+        self.leaders = self._find_leaders(len(partitions))
+        """For each gradient, the first one of its group, whose entry is sent with the sum of the group's digests."""
+
+    def _find_leaders(self, partition_count: int) -> Indices:
+        """Group each partition's gradients by block. One in several partitions forms a group of its own."""
+        blocks = np.empty(self.size, np.intp)
+        blocks[self._by_block] = np.repeat(np.arange(len(self.blocks)), np.diff(self._block_bounds))
+        is_shared = np.bincount(self.positions) > 1
+        keys = np.where(is_shared, -1 - np.arange(self.size), blocks * partition_count + self.owners)
+        _, firsts, groups = np.unique(keys, return_index=True, return_inverse=True)
+        leaders: Indices = firsts[groups]
+        return leaders
 
     def get_positions(self, partition: int) -> Indices:
         """Return the positions of a partition's gradients."""
         return self.positions[self.bounds[partition] : self.bounds[partition + 1]]
 
-    def summarize(self, entries: Entries, learning_rate: float | None, *, is_finite: bool) -> UpdateStats:
+    def summarize(
+        self, entries: Entries, learning_rate: float | None, *, is_finite: bool, has_non_finite_gradient: bool
+    ) -> UpdateStats:
         """Return the statistics, given the entries of all gradients."""
-        digests = entries[:, DIGEST]
         squares = float(tree_sum_rows(entries[:, SQUARES].view(np.float64))) if self.size else None
-        blocks = _sum_segments(digests[self._by_block], self._block_bounds)
-        return UpdateStats(squares, learning_rate, is_finite, NON_FINITE in digests, tuple(blocks.tolist()))
+        blocks = _sum_segments(entries[:, DIGEST][self._by_block], self._block_bounds)
+        return UpdateStats(squares, learning_rate, is_finite, has_non_finite_gradient, tuple(blocks.tolist()))
 
 
 class GradientTable:
@@ -108,10 +125,15 @@ class GradientTable:
         self._partitions = np.array(partitions, np.intp)
         self._names = names
         senders = _choose_senders(order, self._partitions)
-        self._sent = np.flatnonzero(senders[order.get_positions(partitions[rank])] == rank)
-        self._rows = np.empty(order.size, np.intp)
-        """The row of each gradient in the concatenated shares."""
-        self._rows[np.argsort(senders, kind="stable")] = np.arange(order.size)
+        own = order.get_positions(partitions[rank])
+        self._sent = np.flatnonzero(senders[own] == rank)
+        self._own_leaders = np.searchsorted(own, order.leaders[own])
+        self._sent_leaders = self._sent[self._own_leaders[self._sent] == self._sent]
+        self._leaders = np.flatnonzero(order.leaders == np.arange(order.size))
+        word_senders = np.concatenate((senders, senders[self._leaders]))
+        self._words = np.empty(len(word_senders), np.intp)
+        """The index in the concatenated shares of each gradient's norm, and then of each group's digest."""
+        self._words[np.argsort(word_senders, kind="stable")] = np.arange(len(word_senders))
 
     def list_entries(self, stats: LocalStats) -> Entries:
         """Return the entries of this rank's gradients."""
@@ -119,12 +141,20 @@ class GradientTable:
         return np.column_stack((squares.view(np.uint64), self._names.list_values(stats.digests, np.uint64)))
 
     def select_share(self, entries: Entries) -> bytes:
-        """Return those of this rank's entries that it sends."""
-        return entries[self._sent].tobytes()
+        """Return the norms that this rank sends, followed by its sums of digests."""
+        sums = np.zeros(len(entries), np.uint64)
+        np.add.at(sums, self._own_leaders, entries[:, DIGEST])
+        return entries[self._sent, SQUARES].tobytes() + sums[self._sent_leaders].tobytes()
 
     def assemble(self, shares: Sequence[bytes], checksums: Sequence[int]) -> Entries | None:
-        """Return the entries of all gradients, or None if some rank's copy of one differs from the sender's."""
-        entries = _join_entries(shares).take(self._rows, axis=0)
+        """Return the entries of all gradients, or None if some rank's copy of one differs from the sender's.
+
+        A group's leader has the sum of its digests, and its other gradients have 0.
+        """
+        words = np.frombuffer(b"".join(shares), np.uint64).take(self._words)
+        entries = np.zeros((self.order.size, 2), np.uint64)
+        entries[:, SQUARES] = words[: self.order.size]
+        entries[self._leaders, DIGEST] = words[self.order.size :]
         expected = _sum_segments(entries[:, DIGEST][self.order.positions], self.order.bounds)
         return entries if expected[self._partitions].tolist() == list(checksums) else None
 
@@ -150,16 +180,19 @@ def compute_checksum(entries: Entries) -> int:
     return int(entries[:, DIGEST].sum())
 
 
+def has_non_finite_digest(entries: Entries) -> bool:
+    """Return whether one of a rank's own gradients is not finite."""
+    return NON_FINITE in entries[:, DIGEST]
+
+
 def _choose_senders(order: GradientOrder, partitions: Indices) -> Indices:
     """Deal each partition's gradients to its ranks in turn. One in several partitions goes to the last."""
     ranks = np.argsort(partitions, kind="stable")
     counts = np.bincount(partitions)
     firsts = np.cumsum(counts) - counts
-    owners = np.empty(order.size, np.intp)
-    owners[order.positions] = np.repeat(np.arange(len(counts)), np.diff(order.bounds))
     turns = np.empty(order.size, np.intp)
     turns[order.positions] = np.arange(len(order.positions))
-    senders: Indices = ranks[firsts[owners] + turns % counts[owners]]
+    senders: Indices = ranks[firsts[order.owners] + turns % counts[order.owners]]
     return senders
 
 

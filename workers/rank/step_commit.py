@@ -14,7 +14,13 @@ from workers.collectives.reduce import Reduce
 from workers.common.wire.headers import Header, StatsShare
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.records import NO_RECORDS, StepRecords
-from workers.numerics.update_stats import GradientTable, LocalStats, UpdateStats, compute_checksum
+from workers.numerics.update_stats import (
+    GradientTable,
+    LocalStats,
+    UpdateStats,
+    compute_checksum,
+    has_non_finite_digest,
+)
 from workers.rank.regroup import find_partial_step, find_stats_source
 
 
@@ -34,7 +40,13 @@ class StepCommit:
 
     def measure(self, table: GradientTable, local: LocalStats) -> None:
         """Set `stats` on a rank that holds the whole training state, and so needs no agreement."""
-        self.stats = table.order.summarize(table.list_entries(local), local.learning_rate, is_finite=local.is_finite)
+        entries = table.list_entries(local)
+        self.stats = table.order.summarize(
+            entries,
+            local.learning_rate,
+            is_finite=local.is_finite,
+            has_non_finite_gradient=has_non_finite_digest(entries),
+        )
 
     def agree(
         self, header: Header, reduce: Reduce, table: GradientTable, records: StepRecords, local: LocalStats
@@ -42,14 +54,25 @@ class StepCommit:
         """Wait until all members have their reduced gradients, and set `stats`."""
         self.records = records
         own = table.list_entries(local)
-        share = StatsShare(table.select_share(own), compute_checksum(own), local.learning_rate, local.is_finite)
+        share = StatsShare(
+            table.select_share(own),
+            compute_checksum(own),
+            local.learning_rate,
+            local.is_finite,
+            has_non_finite_digest(own),
+        )
         shares = [each.stats for each in reduce.gather_headers(replace(header, stats=share)) if each.stats is not None]
         entries = table.assemble([each.entries for each in shares], [each.checksum for each in shares])
         if entries is None:
             [copies] = gather_distinct(partial(gather_bytes, reduce, header), table.rank, own.tobytes())
             entries = table.merge_copies(copies)
         learning_rate = next((each.learning_rate for each in shares if each.learning_rate is not None), None)
-        self.stats = table.order.summarize(entries, learning_rate, is_finite=all(each.is_finite for each in shares))
+        self.stats = table.order.summarize(
+            entries,
+            learning_rate,
+            is_finite=all(each.is_finite for each in shares),
+            has_non_finite_gradient=any(each.has_non_finite_gradient for each in shares),
+        )
 
     def mark_applied(self, step: int, *, shares_weights: bool) -> None:
         """Note that this rank has updated its part of the state with `stats`, in the step with this index."""

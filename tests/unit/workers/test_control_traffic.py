@@ -121,10 +121,23 @@ def test_the_norm_and_the_digests_are_those_of_a_merge_by_name(seed, wrong_copie
     assert len(sizes) == (5 if wrong_copies else 3), "all entries are sent only if copies differ"
 
 
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_non_finite_gradient_is_found_within_a_sum_of_digests(is_wrong):
+    true = draw_stats(NAMES)
+    all_stats = [select(true, names) for names in (NAMES[:6], NAMES[6:]) * 2]
+    for stats in all_stats[:1] if is_wrong else all_stats[::2]:
+        stats.squares[NAMES[2]], stats.digests[NAMES[2]] = math.nan, NON_FINITE
+    results, sizes = agree(all_stats, Layout(stages=2))
+    assert [*map(describe, results)] == [merge_by_name(all_stats)] * 4
+    assert all(each.has_non_finite_gradient for each in results)
+    assert len(sizes) == (5 if is_wrong else 3)
+
+
 def test_more_replicas_add_no_bytes_per_tensor():
     stats = draw_stats([f"layers.{index // 100}.weight_{index}" for index in range(2000)])
     few, many = (agree([stats] * ranks, Layout(optimizer=2))[1][-1] for ranks in (2, 12))
-    assert 16 * 2000 < few < many < few + 10 * 50
+    assert 8 * 2000 < few < 9 * 2000
+    assert few < many < few + 10 * 50
 
 
 def test_a_replicated_tensor_is_a_duplicate_on_all_but_its_first_position():

@@ -48,12 +48,13 @@ class StatsShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A rank's part of a step's gradient statistics (workers/numerics/update_stats.py)."""
 
     entries: bytes
-    """The squared norms and digests that this rank sends for all holders of these gradients."""
+    """The squared norms and sums of digests that this rank sends for all holders of these gradients."""
     checksum: int
     """The sum of the digests of all its gradients."""
     learning_rate: float | None
     """From the ranks that update the optimizer's first weight."""
     is_finite: bool
+    has_non_finite_gradient: bool
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
