@@ -20,6 +20,10 @@ the oversubscription. A phase's row has the mean CPU time of a rank, that of the
 bytes that a rank sent or received. Failure detection is the CPU time along the longest chain of ranks that noticed each
 other's exit. A heartbeat is what HCCL adds each second.
 
+**DeepSeek.** The Protocol level with the 45,395 tensors of DeepSeek-V3 without multi-token prediction, and the same
+goals. These include 58 routers' biases, whose updates are all-reduced through the host at their real size. The layout
+is Qwen's, for comparison: the real weights would need a larger replica.
+
 **Time.** The controller, the databases on PostgreSQL and the API take the guide's 256-rank job through 500,000 steps of
 9 s on a simulated clock, beside other teams' jobs. It meets 30 failures, node replacements, a controller failover, a
 second phase and a branch. A shorter job has 1,024 ranks. The cluster and the ranks are simulated. Their reports,
@@ -41,6 +45,7 @@ from benchmarks.report import Report, create_parser
 LEVELS: dict[str, Callable[[Report], None]] = {
     "ranks": real_ranks.measure,
     "protocol": protocol.measure,
+    "deepseek": protocol.measure_deepseek,
     "time": long_job.measure,
 }
 

@@ -19,12 +19,12 @@ from workers.compute.engine.passes import Clock
 from workers.compute.engine.step import Computed, Step
 from workers.numerics.digests import GradientHasher
 from workers.numerics.expert_load import ExpertLoad
-from workers.numerics.flat_buffer import aligned_zeros, lay_out
+from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out
 from workers.numerics.mesh import Mesh
 from workers.numerics.reduction import cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, ids_digest
-from workers.numerics.update_stats import LocalStats
+from workers.numerics.update_stats import LocalStats, UpdateStats
 from workers.rank.preparation import Prepared
 
 TOKENS = 4096
@@ -64,10 +64,12 @@ class Partition:
         self.digests = {each.name: xxhash.xxh3_64_intdigest(each.name.encode()) >> 1 | 1 for each in share.trained}
         self.squares = {each.name: 1.0 for each in share.updated}
         self.slots = frozenset(self.digests)
+        self.layout = lay_out([(each.name, "sum", each.shape) for each in share.weights if each.is_buffer])
+        """The buffers pass through the host even with HCCL, so their updates have the real sizes."""
 
 
 class SimulatedStep(Step):
-    """Returns constant statistics and plausible records. Its gradient buffer is empty, and no tensor is sent."""
+    """Returns constant statistics and plausible records. It all-reduces only the updates of buffers."""
 
     def __init__(self, partition: Partition, sampling: Sampling) -> None:
         self.model = _create_model(partition)
@@ -89,9 +91,22 @@ class SimulatedStep(Step):
         on_begin: Callable[[Any], None] = lambda sums: None,
     ) -> Computed:
         """See Step.compute."""
-        sums = dict.fromkeys(cover(self.sampling.occupied(step), *micro_batches), self.model.reduced)
+        nodes = cover(self.sampling.occupied(step), *micro_batches)
+        sums = {(begin, end): self._fill_updates(end - begin) for begin, end in nodes}
         records = tuple(self._create_record(step, index) for index in self._select_own(micro_batches))
         return Computed(sums, records, self._partition.digests)
+
+    def _fill_updates(self, count: int) -> Floats:
+        """Return the sum of `count` micro-batches, each of which adds 1 to every element of the buffers."""
+        updates = self._partition.layout.empty()
+        updates.fill(count)
+        return updates
+
+    def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
+        """Raise RuntimeError unless the buffers' updates count each micro-batch once. The buffers do not change."""
+        if (self.model.reduced != self.sampling.occupied(step)).any():
+            raise RuntimeError(f"the buffers' updates of step {step + 1} are wrong")
+        super().apply(step, stats)
 
     def _create_record(self, step: int, micro_batch: int) -> MicroBatchRecord:
         ids = self.sampling.ids(step, micro_batch)
@@ -119,17 +134,17 @@ class SimulatedStep(Step):
 
 def _create_model(partition: Partition) -> Any:
     """Return the attributes of `Model` that the training loop reads."""
-    reduced = aligned_zeros(0)
+    reduced = partition.layout.empty()
     return SimpleNamespace(
         program=SimpleNamespace(flops_per_token=None, ema_decay=None, export=None, evaluate=None, clip_norm=1.0),
         mesh=partition.mesh,
         update=SimpleNamespace(zero_from=None),
         weights=partition.share.trained,
         gradient_slots=partition.slots,
-        layout=lay_out([]),
+        layout=partition.layout,
         reduced=reduced,
         hasher=GradientHasher(reduced, {}),
-        buffers={},
+        buffers={slot.name: slot.kind for slot in partition.layout.slots},
         reduced_buffers={},
         tied=(),
         device_gradients=None,

@@ -4,11 +4,10 @@ import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 
-from benchmarks.rehearsing.tensors import Model
+from benchmarks.rehearsing.tensors import DEEPSEEK_V3, Model
 from benchmarks.report import Report, format_cell
 from workers.common.wire.protocol import Layout
 
-LEVEL = "protocol"
 MAX_STEP_BYTES = 1e6
 MAX_STEP_SECONDS = 0.02
 MAX_RENDEZVOUS_SECONDS = 0.1
@@ -27,6 +26,8 @@ class Scenario:
     """The most CPU seconds per rank for one header exchange, if that is measured."""
     processes: int = 32
     """The processes among which the members are divided, unless they need more."""
+    level: str = "protocol"
+    """The section of the report, which can be run and recorded alone."""
 
     @property
     def name(self) -> str:
@@ -73,6 +74,7 @@ SCENARIOS = (
     Scenario("tensor 4, stages 8, optimizer 8", 1024, Layout(tensor=4, stages=8, optimizer=8), Model(parts=4)),
     Scenario("LoRA, tensor 2", 1024, Layout(tensor=2), Model(parts=2, lora=8)),
 )
+DEEPSEEK = Scenario("DeepSeek-V3, weights 16", 1024, Layout(weights=16), DEEPSEEK_V3, level="deepseek")
 
 
 def run_scenario(scenario: Scenario) -> Outcome:
@@ -93,6 +95,11 @@ def measure(report: Report) -> None:
         add_outcome(report, scenario, run_scenario(scenario))
 
 
+def measure_deepseek(report: Report) -> None:
+    """Run the scenario with DeepSeek-V3's tensors."""
+    add_outcome(report, DEEPSEEK, run_scenario(DEEPSEEK))
+
+
 def add_outcome(report: Report, scenario: Scenario, outcome: Outcome) -> None:
     """Add a scenario's measurements and goals to the report."""
     _add_rows(report, scenario, outcome)
@@ -103,10 +110,10 @@ def _add_rows(report: Report, scenario: Scenario, outcome: Outcome) -> None:
     for phase, cost in outcome.costs.items():
         figures = map(format_cell, (1000 * cost.seconds, 1000 * cost.slowest_seconds, cost.traffic / 1e3))
         text = "{} ms (at most {})" if phase in ("failure", "end") else "{} ms (at most {}), {} kB"  # links are closed
-        report.row(LEVEL, f"{scenario.name}: {phase}", text.format(*figures))
+        report.row(scenario.level, f"{scenario.name}: {phase}", text.format(*figures))
     resources = f"{outcome.connections} connections, {outcome.threads} threads, reports of {outcome.report_bytes} bytes"
-    report.row(LEVEL, f"{scenario.name}: per rank", resources)
-    report.row(LEVEL, f"{scenario.name}: manifest", f"{format_cell(outcome.manifest_bytes / 1e6)} MB")
+    report.row(scenario.level, f"{scenario.name}: per rank", resources)
+    report.row(scenario.level, f"{scenario.name}: manifest", f"{format_cell(outcome.manifest_bytes / 1e6)} MB")
 
 
 def _add_goals(report: Report, scenario: Scenario, outcome: Outcome) -> None:

@@ -1,11 +1,11 @@
-"""The tensors of Qwen3-30B-A3B under the fine-tuning recipe's names, and their placement in a layout.
+"""The tensors of Qwen3-30B-A3B and DeepSeek-V3 under the fine-tuning recipe's names, and their placement in a layout.
 
 The names are written out, so that MindSpore is not needed. Muster's own functions place them.
 """
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 from workers.collectives.tensor_parallel import assign_partitions
@@ -23,8 +23,19 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
 @dataclass(frozen=True)
+class DeepSeek:
+    """What DeepSeek-V3 adds to the sizes of a `Model`. Its shared expert is as wide as the others."""
+
+    dense_layers: int = 3
+    dense_width: int = 18432
+    query_rank: int = 1536
+    key_value_rank: int = 512
+    rotary_size: int = 64
+
+
+@dataclass(frozen=True)
 class Model:
-    """A Qwen3-MoE and the recipe's options. The defaults describe the full training of Qwen3-30B-A3B."""
+    """A mixture of experts and the recipe's options. The defaults describe the full training of Qwen3-30B-A3B."""
 
     layers: int = 48
     experts: int = 128
@@ -39,6 +50,12 @@ class Model:
     lora: int = 0
     """The LoRA rank, or 0."""
     lora_targets: tuple[str, ...] = ("q_proj", "v_proj")
+    deepseek: DeepSeek | None = None
+    """Only for full training, in which the routers' biases change."""
+
+
+DEEPSEEK_V3 = Model(61, 256, 7168, 2048, heads=128, key_value_heads=128, vocabulary=129280, deepseek=DeepSeek())
+"""Without multi-token prediction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +70,7 @@ class Weight:
     call: int
     """The index of the block that uses it: the embedding, a layer, or the last norm with the head."""
     partition: Partition | None
+    is_buffer: bool = False
 
     @property
     def nbytes(self) -> int:
@@ -123,7 +141,10 @@ def _create_trace(weights: Sequence[Weight]) -> Trace:
     for each in weights:
         names.setdefault(each.call, set()).add(each.name)
     calls = (BlockCall(str(index), 1.0, frozenset(used), frozenset(), (), index=index) for index, used in names.items())
-    infos = {each.name: ParameterInfo(each.nbytes, each.is_trained, False, each.partition, False) for each in weights}
+    infos = {
+        each.name: ParameterInfo(each.nbytes, each.is_trained, each.is_buffer, each.partition, False)
+        for each in weights
+    }
     return Trace(tuple(calls), infos, ())
 
 
@@ -151,6 +172,10 @@ class _Layer:
         model = self.model
         for name in ("input_layernorm.weight", "post_attention_layernorm.weight"):
             yield self._create(name, name, (model.hidden,))
+        if model.deepseek:
+            yield from self._list_latent_attention(model.deepseek)
+            yield from self._list_deepseek_mlp(model.deepseek)
+            return
         for name in ("q_norm", "k_norm"):
             yield self._create(f"self_attn.{name}_weight", f"self_attn.{name}.weight", (model.head_size,))
         queries = model.heads * model.head_size
@@ -162,6 +187,47 @@ class _Layer:
         yield self._create("mlp.router.gate.weight", "mlp.gate.weight", (model.experts, model.hidden))
         for expert in range(model.experts):
             yield from self._list_expert(expert)
+
+    def _list_latent_attention(self, sizes: DeepSeek) -> Iterator[Weight]:
+        model = self.model
+        latents = (
+            ("q_a_proj", "q_a_proj", "q_a_layernorm", sizes.query_rank, 0),
+            ("kv_a_proj", "kv_a_proj_with_mqa", "kv_a_layernorm", sizes.key_value_rank, sizes.rotary_size),
+        )
+        for cell, stored, norm, rank, rotated in latents:
+            shape = rank + rotated, model.hidden
+            yield self._create(f"self_attn.{cell}.partitions.weight", f"self_attn.{stored}.weight", shape)
+            yield self._create(f"self_attn.{norm}.weight", f"self_attn.{norm}.weight", (rank,))
+        width = model.heads * model.head_size
+        queries = width + model.heads * sizes.rotary_size, sizes.query_rank
+        yield from self._list_slices("self_attn.heads", "q_proj", "self_attn.q_b_proj", queries, 0)
+        expansion = 2 * width, sizes.key_value_rank
+        yield from self._list_slices("self_attn.heads", "kv_proj", "self_attn.kv_b_proj", expansion, 0)
+        yield from self._list_slices("self_attn.heads", "o_proj", "self_attn.o_proj", (model.hidden, width), 1)
+
+    def _list_deepseek_mlp(self, sizes: DeepSeek) -> Iterator[Weight]:
+        model = self.model
+        if self.index < sizes.dense_layers:
+            yield from self._list_mlp("mlp", "mlp", sizes.dense_width)
+            return
+        yield self._create("mlp.router.weight", "mlp.gate.weight", (model.experts, model.hidden))
+        bias = self._create("mlp.router.bias", "mlp.gate.e_score_correction_bias", (model.experts,))
+        yield replace(bias, is_trained=False, is_buffer=True)
+        for expert in range(model.experts):
+            yield from self._list_expert(expert)
+        yield from self._list_mlp("mlp.shared_expert", "mlp.shared_experts", model.expert_width)
+
+    def _list_mlp(self, cell: str, stored: str, width: int) -> Iterator[Weight]:
+        shape = width, self.model.hidden
+        for name in ("gate_proj", "up_proj"):
+            yield from self._list_slices(cell, name, f"{stored}.{name}", shape, 0)
+        yield from self._list_slices(cell, "down_proj", f"{stored}.down_proj", shape[::-1], 1)
+
+    def _list_slices(self, cell: str, name: str, stored: str, shape: Shape, axis: int) -> Iterator[Weight]:
+        """Yield the weight of the projection `name` in each partition of a cell."""
+        for index in range(self.model.parts):
+            prefix = f"{cell}.partitions.{index}" if self.model.parts > 1 else f"{cell}.partitions"
+            yield self._create(f"{prefix}.{name}.weight", f"{stored}.weight", shape, index, axis)
 
     def _list_projection(self, name: str, shape: Shape, axis: int) -> Iterator[Weight]:
         """Yield the slices of an attention projection and of one LoRA factor, and the other factor."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.rehearsing import protocol
-from benchmarks.rehearsing.tensors import Model, list_weights, place_weights
+from benchmarks.rehearsing.tensors import DEEPSEEK_V3, DeepSeek, Model, list_weights, place_weights
 from benchmarks.report import Report
 from tests.numerics.forked import run_module
 from workers.common.local_spec import checked, read_spec, work_of
@@ -34,10 +34,17 @@ def compare_with_recipe(model, layout, position):
         "head_dim": model.head_size,
         "vocab_size": model.vocabulary,
     }
+    if sizes := model.deepseek:
+        config |= {"model_type": "deepseek_v3", "n_routed_experts": model.experts, "n_group": 1, "topk_group": 1}
+        config |= {"first_k_dense_replace": sizes.dense_layers, "intermediate_size": sizes.dense_width}
+        config |= {"q_lora_rank": sizes.query_rank, "kv_lora_rank": sizes.key_value_rank, "head_dim": None}
+        config |= {"qk_rope_head_dim": sizes.rotary_size, "qk_nope_head_dim": model.head_size}
+        config |= {"v_head_dim": model.head_size, "num_key_value_heads": model.heads}
     data = Path("data.jsonl").resolve()
     data.write_text(f"{json.dumps({'input_ids': [*range(16)]})}\n" * 4)
     params = {"model": None, "config": config, "data": str(data), "validation": 0, "length": 16, "parts": model.parts}
     params |= {"lora": model.lora, "lora_targets": model.lora_targets} if model.lora else {}
+    params |= {"bias_update_rate": 0.001} if model.deepseek else {}
     fields = {"params": params, "execution": "eager", "layout": layout, "shards": 2, "shard_batch": 1}
     spec = checked(read_spec(finetune.FOLDER) | fields, Layout(**layout).ranks)
     prepared = prepare(work_of(spec, finetune.FOLDER, position, ""))
@@ -47,11 +54,13 @@ def compare_with_recipe(model, layout, position):
     assert shapes == share.shapes, sorted(shapes.items() ^ share.shapes.items())
     assert prepared.origins == {each.name: each.origin for each in share.weights}
     assert prepared.step.model.gradient_slots == {each.name for each in share.trained}
+    assert prepared.step.model.buffers == {each.name: "sum" for each in share.weights if each.is_buffer}
 
 
 def compare_tensors():
     compare_with_recipe(SMALL, {}, 0)
     compare_with_recipe(replace(SMALL, parts=2, lora=3, lora_targets=("q_proj", "o_proj", "up_proj")), {"tensor": 2}, 1)
+    compare_with_recipe(replace(SMALL, parts=2, deepseek=DeepSeek(1, 10, 14, 18, 2)), {"tensor": 2}, 1)
 
 
 def rehearse_lora():
@@ -71,6 +80,12 @@ def test_the_model_has_the_tensors_of_its_published_files():
     weights = list_weights(Model())
     assert len(weights) == 18867
     assert sum(each.nbytes for each in weights) // 4 == 30_532_122_624
+
+
+def test_deepseek_v3_has_the_parameters_that_transformers_counts_and_its_biases():
+    weights = list_weights(DEEPSEEK_V3)
+    assert (len(weights), sum(each.is_buffer for each in weights)) == (45395, 58)
+    assert sum(each.nbytes for each in weights if each.is_trained) // 4 == 671_026_404_352
 
 
 @pytest.mark.mindspore
