@@ -11,12 +11,15 @@ from typing import Annotated, Any
 import typer
 
 from api.cli.parsers import parse_option
-from api.cli.shell import AsJson, command, connect, out, print_json, show
+from api.cli.shell import AsJson, command, connect, err, out, print_json, show
 from api.installation import require_full_installation
 from workers.common.spec.quantities import parse_memory_limit
 
 JOB = re.compile(r"[a-z0-9]{10}")
-DEVICE_OPTIONS = "batch", "network", "length", "flash", "recompute", "search", "approximate", "transport", "host"
+DEVICE_OPTIONS = (
+    *("batch", "network", "length", "flash", "recompute", "search", "approximate", "transport", "host"),
+    *("lora", "rollout_batch_size"),
+)
 LOCAL_OPTIONS = "cores", "speeds"
 Json = dict[str, Any]
 DEFAULTS = {"tensor": 1, "weights": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "runs": 1}
@@ -60,6 +63,13 @@ def plan(
     ] = "",
     length: Annotated[int, typer.Option(min=0, help="with --device: sequence length (0: the model's maximum)")] = 0,
     flash: Annotated[bool, typer.Option("--flash", help="with --device: assume flash attention")] = False,
+    lora: Annotated[int, typer.Option(min=0, help="with --device: LoRA rank (0: train all weights)")] = 0,
+    rollout_batch_size: Annotated[
+        int,
+        typer.Option(
+            min=0, help="with --device: for GRPO or distillation, count a key-value cache of this many sequences"
+        ),
+    ] = 0,
     recompute: Annotated[
         str, typer.Option(help="with --device: recomputation, one of none, selective, full (default: the best)")
     ] = "",
@@ -78,21 +88,25 @@ def plan(
     """Estimate step time and memory for each parallel layout. The fastest layout that fits is listed first."""
     limit = parse_option(parse_memory_limit, "--memory", memory)
     note = ""
+    limitations: list[str] = []
     if device:
         require_full_installation("`muster plan --device`")
-        from api.cli.full import on_devices
+        from api.cli.full import on_devices, plan_notes
 
         _reject_options(context, LOCAL_OPTIONS, "with --device")
         parsed = on_devices.read_model(model, changes or (), length, approximate=approximate)
         host_path = parse_option(on_devices.parse_host_path, "--host", host)
         cluster = on_devices.load_cluster(device, network, limit, host_path)
         transport = on_devices.choose_transport(device, transport)
-        shape = replace(parsed.model, flash=flash)
+        shape = replace(parsed.model, flash=flash, lora=lora, rollout_batch_size=rollout_batch_size)
+        parsed = replace(parsed, model=shape)
         layouts = on_devices.plan_on_devices(shape, cluster, ranks, batch, search, recompute, transport)
         labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
         candidates = [layout | labels for layout in layouts]
         limit = on_devices.usable_memory(cluster)
-        note = f"{on_devices.describe_model(parsed)}\n{on_devices.describe_transports(host_path, transport)}"
+        note = "\n".join(plan_notes.describe_model(parsed, cluster))
+        note += f"\n{on_devices.describe_transports(host_path, transport)}"
+        limitations = [*plan_notes.list_limitations(parsed, cluster, layouts)]
         if not length and not any(layout["fits"] for layout in layouts):
             note += "\nNo layout fits at the model's maximum sequence length; set --length to the training length."
     elif not model.exists() and JOB.fullmatch(str(model)):
@@ -111,6 +125,8 @@ def plan(
     if not candidates:
         raise ValueError(f"no layout on {ranks} ranks gives each replica a micro-batch; raise shards or lower --ranks")
     _show_plan(candidates, limit, note, as_json)
+    if limitations:
+        (err if as_json else out).print("\n- ".join(["Limitations of Muster for this model:", *limitations]))
 
 
 def _reject_options(context: typer.Context, unused: Collection[str], where: str) -> None:

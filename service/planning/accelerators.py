@@ -12,8 +12,8 @@ from service.planning.assumptions import LAYER_LAUNCH_SECONDS, TENSOR_LAUNCH_FAC
 from service.planning.devices import DeviceSpec
 from service.planning.host_path import ELEMENT_BYTES, HcclPath, HostPath
 from service.planning.search import pipelined
-from service.planning.spread import WEIGHT, Cut, Recompute, Spread, count_feed_forward_bytes, count_parameters
-from service.planning.transformer import Transformer
+from service.planning.spread import WEIGHT, Cut, Recompute, Spread, count_feed_forward_bytes, count_trained
+from service.planning.transformer import Transformer, divide_heads
 
 LINKS = 0.75
 """Fraction of the intra-node bandwidth that all-reduce achieves."""
@@ -101,7 +101,7 @@ def hop_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> flo
 
 def update_seconds(model: Transformer, spread: Spread, layers: int, cluster: ClusterSpec, stage: int = 0) -> float:
     """Return the gradient all-reduce and optimizer time of a stage; by default the first, which starts them last."""
-    weights = count_parameters(model, spread, stage, layers)
+    weights = count_trained(model, spread, stage, layers)
     optimizer_seconds = 16 * weights / cluster.device.bandwidth
     if cluster.host is not None:
         return optimizer_seconds + _host_gradient_seconds(model, spread, stage, layers, cluster, cluster.host)
@@ -120,10 +120,10 @@ def _host_gradient_seconds(
     They accumulate on the device, and cross PCIe once per step in each direction. A layer's download overlaps with the
     last micro-batch's backward pass; that of the embedding or the output head is assumed not to.
     """
-    size = ELEMENT_BYTES * count_parameters(model, spread, stage, layers)
-    embedding = ELEMENT_BYTES * count_parameters(model, spread, stage, 0)
+    size = ELEMENT_BYTES * count_trained(model, spread, stage, layers)
+    embedding = ELEMENT_BYTES * count_trained(model, spread, stage, 0)
     backward = BACKWARD_SHARE * layer_seconds(model, spread, "none", cluster)
-    layer = ELEMENT_BYTES * model.of_layer / spread.tensor / spread.weights
+    layer = ELEMENT_BYTES * count_trained(model, spread, stage, 1) - embedding
     exposed = max(0.0, host.download_seconds(layer) - backward)
     transfers = layers * exposed + host.download_seconds(embedding) + host.upload_seconds(size)
     copies = spread.copies // spread.weights
@@ -137,24 +137,33 @@ def head_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> fl
     """Return the forward and backward time of the output head per micro-batch."""
     logits = spread.samples * model.length * model.words / spread.tensor
     products = cluster.product_seconds(2 * logits * model.hidden, model.hidden)
-    busy = 3 * (products + cluster.moving_seconds(6 * logits))
-    tables = (2 if spread.stages == 1 else 1) * model.table  # with the embedding
-    return busy + _exposed_gather_seconds(tables, tables, busy, spread, cluster)
+    uses = _count_weight_uses(model)
+    busy = (1 + model.predictors) * (uses * products + 3 * cluster.moving_seconds(6 * logits))
+    tables = (2 if spread.stages == 1 else 1) * model.table / spread.tensor  # with the embedding
+    return busy + _exposed_gather_seconds(tables, tables, uses, busy, spread, cluster)
 
 
-def _exposed_gather_seconds(total: float, largest: float, busy: float, spread: Spread, cluster: ClusterSpec) -> float:
-    """Return the wait for two gathers of a block's sharded weights and for its gradients, beside `busy` seconds.
+def _count_weight_uses(model: Transformer) -> int:
+    """Return the matmuls, or the transfers, of a weight: for the output, the input's gradient and its own gradient."""
+    return 2 if model.lora else 3
 
-    The block has `total` parameters. Muster gives its `largest` tensor to one owner, whereas collectives split it.
+
+def _exposed_gather_seconds(
+    total: float, largest: float, transfers: int, busy: float, spread: Spread, cluster: ClusterSpec
+) -> float:
+    """Return the wait for two gathers of a block's sharded weights and for any gradients, beside `busy` seconds.
+
+    A device computes with `total` of the block's parameters. Muster gives their `largest` tensor to one owner, whereas
+    collectives split it.
     """
     if spread.weights == 1:
         return 0.0
-    share = WEIGHT * total / spread.tensor / spread.weights
+    share = WEIGHT * total / spread.weights
     if cluster.host is None:
-        seconds = 3 * ((spread.weights - 1) * share / cluster.link(spread.weights, spread.tensor) + LATENCY)
+        seconds = transfers * ((spread.weights - 1) * share / cluster.link(spread.weights, spread.tensor) + LATENCY)
     else:
-        owned = max(share, WEIGHT * largest / spread.tensor)
-        seconds = 3 * cluster.host.scatter_seconds(owned, spread.weights, spread.tensor, cluster.device.each)
+        owned = max(share, WEIGHT * largest)
+        seconds = transfers * cluster.host.scatter_seconds(owned, spread.weights, spread.tensor, cluster.device.each)
     overlaps = cluster.host is None or isinstance(cluster.host, HcclPath)
     return seconds - (OVERLAP * min(seconds, busy) if overlaps else 0.0)
 
@@ -163,24 +172,29 @@ def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, clus
     """Return a layer's time per micro-batch: forward, backward (twice the forward work) and recomputation."""
     tokens = spread.samples * model.length
     width = model.head * model.heads
-    scores = cluster.product_seconds(4 * tokens * model.length * width / spread.tensor)
+    head_share = divide_heads(model.groups, spread.tensor)
+    scores = cluster.product_seconds(4 * tokens * model.length * width * head_share)
     if not model.flash:
-        scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / spread.tensor)
+        scores += cluster.moving_seconds(10 * tokens * model.heads * model.length * head_share)
     scores *= model.full_share
     depth = 2 * model.hidden + (width + model.active_inner) / spread.tensor
-    operations = 2 * model.products + (1 - model.full_share) * model.linear.operations
-    products = cluster.product_seconds(tokens * operations / spread.tensor, depth)
+    operations = 2 * (model.products / spread.tensor + model.count_excess(spread.tensor))
+    operations += (1 - model.full_share) * model.linear.operations * divide_heads(model.linear.key_heads, spread.tensor)
+    products = cluster.product_seconds(tokens * operations, depth)
     # A micro-batch reads every expert's weights, although each token is multiplied by only a few.
     products += cluster.moving_seconds(WEIGHT * model.inactive / model.layers / spread.tensor)
     # Memory traffic of norms and residuals, and of the elementwise operators between the partitioned matmuls.
     norm_bytes = 22 * model.hidden / (spread.tensor if spread.sequence else 1)
-    elementwise_bytes = (12 * model.hidden + count_feed_forward_bytes(model)) / spread.tensor
+    elementwise_bytes = 12 * model.hidden / spread.tensor + count_feed_forward_bytes(model, spread.tensor)
     forward = products + scores + cluster.moving_seconds(tokens * (norm_bytes + elementwise_bytes))
     recomputation = {"none": scores / 2 if model.flash else 0.0, "selective": scores, "full": forward}[recompute]
     all_reduces = 6 if recompute == "full" else 4
     passes = 4 if recompute == "full" else 3
-    busy = 3 * forward + recomputation + all_reduces * _all_reduce_seconds(model, spread, cluster)
-    busy += _exposed_gather_seconds(model.of_layer, model.hidden * model.active_inner, busy, spread, cluster)
+    uses = _count_weight_uses(model)
+    busy = uses * products + 3 * (forward - products) + recomputation
+    busy += all_reduces * _all_reduce_seconds(model, spread, cluster)
+    largest = model.hidden * model.active_inner / spread.tensor
+    busy += _exposed_gather_seconds(model.count_held(spread.tensor), largest, uses, busy, spread, cluster)
     floor = passes / 4 * _launch_seconds(spread, cluster)
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 

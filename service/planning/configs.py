@@ -8,20 +8,20 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from service.planning.families import (
-    EXPERT_SIZES,
     FAMILIES,
     HEAD_DIM,
     INNER,
     KV_HEADS,
-    LINEAR_SIZES,
     MODEL_TYPES,
     TIED,
     VISION_LANGUAGE,
     FamilyDefaults,
 )
-from service.planning.transformer import Experts, LinearAttention, Transformer
+from service.planning.transformer import Experts, LatentAttention, LinearAttention, Transformer
 from workers.common.jobfolder.names import did_you_mean
-from workers.recipes.finetune.models.family import Bias
+from workers.recipes.finetune.models.config import PREDICTION_LAYERS
+from workers.recipes.finetune.models.family import Bias, Family
+from workers.recipes.finetune.options import drop_nulls, require_integer
 
 Config = Mapping[str, Any]
 Aliases = Mapping[str, tuple[str, ...]]
@@ -59,6 +59,10 @@ class ParsedModel:
     """Why the count is an approximation; empty if it is exact."""
     is_multimodal: bool
     """If so, only the language model is counted."""
+    omitted_predictors: int
+    """The config's layers for multi-token prediction, unless an override selects them. transformers omits them too."""
+    quantization: str
+    """The method with which the stored weights are quantized, if any."""
 
 
 def parse_config(
@@ -73,7 +77,7 @@ def parse_config(
     text = _extract_language_model(config)
     family = FAMILIES.get(str(text.get("model_type")))
     fields = _read_fields(text, overrides, family)
-    if "num_experts" not in fields:
+    if family is None or not family.has_experts:
         _reject_unsupported(config["model_type"], {**config, **text})
     untested = _find_untested(config, text, fields)
     if untested and not approximate:
@@ -81,9 +85,20 @@ def parse_config(
             f"{untested}. Pass --approximate to plan it as a dense GPT or Llama model. "
             f"Tested model types: {', '.join(MODEL_TYPES)}"
         )
-    model = _build_approximate(fields, length) if family is None else _build_exact(fields, length, family)
+    omitted = 0
+    if PREDICTION_LAYERS in fields and not any(name in overrides for name in _list_names(family, PREDICTION_LAYERS)):
+        omitted = fields[PREDICTION_LAYERS] or 0
+        fields[PREDICTION_LAYERS] = 0
+    model = _build_approximate(fields, length) if family is None else _build_exact(fields, text, length, family)
     is_multimodal = str(config["model_type"]) in VISION_LANGUAGE or bool({"text_config", "vision_config"} & set(config))
-    return ParsedModel(model, untested, is_multimodal)
+    quantization = config.get("quantization_config") or {}
+    method = quantization.get("quant_method", "") if isinstance(quantization, Mapping) else quantization
+    return ParsedModel(model, untested, is_multimodal, omitted, str(method))
+
+
+def _list_names(family: FamilyDefaults | None, name: str) -> tuple[str, ...]:
+    """Return the names that a field has in a family's configs."""
+    return family.aliases.get(name, (name,)) if family else COMMON_ALIASES[name]
 
 
 def _extract_language_model(config: Config) -> Config:
@@ -104,11 +119,9 @@ def _extract_language_model(config: Config) -> Config:
     return {**text, TIED: config.get(TIED, wrapper.tied) or inherited}
 
 
-def _read_fields(text: Config, overrides: Config, family: FamilyDefaults | None) -> Config:
+def _read_fields(text: Config, overrides: Config, family: FamilyDefaults | None) -> dict[str, Any]:
     """Return the fields that the family reads, under their standard names, with defaults and overrides applied."""
-    aliases = COMMON_ALIASES
-    if family is not None:
-        aliases = {name: family.aliases.get(name, (name,)) for name in family.defaults}
+    aliases = {name: _list_names(family, name) for name in (family.defaults if family else COMMON_ALIASES)}
     standard = {alias: name for name, names in aliases.items() for alias in (name, *names)}
     _check_overrides(overrides, standard, text)
     fields: dict[str, Any] = {} if family is None else family.defaults
@@ -137,7 +150,7 @@ def _reject_unsupported(model_type: object, config: Config) -> None:
         if isinstance(value, Mapping):
             _reject_unsupported(model_type, value)
         elif value and "expert" in name:
-            known = ", ".join(key for key, family in FAMILIES.items() if "num_experts" in family.options)
+            known = ", ".join(key for key, family in FAMILIES.items() if family.has_experts)
             raise ValueError(f"{subject} has {name}={value}; the supported mixture-of-experts models are {known}")
         elif value and name == "is_encoder_decoder":
             raise ValueError(f"{subject} has {name}={value}; the planner supports only decoder-only models")
@@ -183,17 +196,21 @@ def _build_approximate(fields: Config, length: int) -> Transformer:
     return _build_shape({TIED: True, **fields}, length, gated=gated)
 
 
-def _build_exact(fields: Config, length: int, family: FamilyDefaults) -> Transformer:
+def _build_exact(fields: Config, text: Config, length: int, family: FamilyDefaults) -> Transformer:
     if family.options.get(INNER) is not None:
         _get_size(fields, INNER)  # Null means four times the hidden size only where it is the default.
-    model = _build_shape(fields, length, gated=family.gated)
-    experts = _read_experts(fields, model.layers)
-    linear = _read_linear_attention(fields, model.layers)
-    model = replace(model, output_gate=family.output_gate, experts=experts, linear=linear)
+    if family.recipe:
+        model = _build_from_recipe(drop_nulls({**family.recipe.defaults, **text, **fields}), length, family.recipe)
+    else:
+        model = _build_shape(fields, length, gated=family.gated)
+    model = replace(model, output_gate=family.output_gate)
+    linear = model.linear
     norm = model.hidden * (1 if family.gated else 2)
     norms = model.layers * _count_norms(fields, family) * norm
-    if family.qk_norm:
+    if _has_bias(fields, family.qk_norm):
         norms += (model.layers - linear.layers) * 2 * model.head
+    if model.latent:
+        norms += model.layers * (model.latent.query_rank + model.latent.rank)
     outer_norms = 2 if family.embedding_norm else 1
     positions = _get_size(fields, POSITIONS) if family.learned_positions else 0
     return replace(
@@ -203,34 +220,26 @@ def _build_exact(fields: Config, length: int, family: FamilyDefaults) -> Transfo
     )
 
 
-def _read_experts(fields: Config, layers: int) -> Experts:
-    if "num_experts" not in fields:
-        return Experts()
-    if fields["num_experts"] == 0 and INNER in fields:  # all layers are dense
-        return Experts()
-    step = _get_size({"decoder_sparse_step": 1, **fields}, "decoder_sparse_step")
-    dense = [] if fields.get("mlp_only_layers") is None else fields["mlp_only_layers"]
-    if not isinstance(dense, list) or not all(isinstance(index, int) for index in dense):
-        raise ValueError(f"mlp_only_layers is {dense!r}; it must be a list of layer indices")
-    # Every `step`-th layer has experts, unless it is listed as dense.
-    exempt = sum(index in range(step - 1, layers, step) for index in set(dense))
-    sparse = layers // step - exempt
-    experts = Experts(sparse, *(_get_size(fields, name) for name in EXPERT_SIZES if name in fields))
-    if experts.active > experts.count:
-        raise ValueError(f"num_experts_per_tok is {experts.active}; it must be at most num_experts, {experts.count}")
-    return experts
-
-
-def _read_linear_attention(fields: Config, layers: int) -> LinearAttention:
-    if "layer_types" not in fields:
-        return LinearAttention()
-    if not (kinds := _get_names(fields, "layer_types")):
-        count = layers - layers // _get_size(fields, "full_attention_interval")
-    elif len(kinds) >= layers:
-        count = kinds[:layers].count("linear_attention")
-    else:
-        raise ValueError(f"layer_types lists {len(kinds)} of the {layers} layers; add --set full_attention_interval=4")
-    return LinearAttention(count, *(_get_size(fields, name) for name in LINEAR_SIZES))
+def _build_from_recipe(fields: Config, length: int, recipe: Family) -> Transformer:
+    """Return the model with the experts, the attention and the predictors that the recipe would build."""
+    rounded_head = _get_size(fields, "hidden_size") // _get_size(fields, "num_attention_heads")
+    model = _build_shape({HEAD_DIM: rounded_head, **fields}, length, gated=True)
+    predictors = fields.get(PREDICTION_LAYERS, 0) if recipe.has_prediction_layers else 0
+    require_integer(PREDICTION_LAYERS, predictors, 0)
+    fields = {**fields, "num_hidden_layers": model.layers}
+    experts = None if fields.get("num_experts") == 0 else recipe.read_experts(fields)  # Qwen3-MoE is then dense
+    if experts and experts.layers:
+        layers = len(experts.layers) + predictors * (model.layers - 1 in experts.layers)
+        has_gate = bool(experts.shared_width and not experts.routing)
+        sizes = experts.count, experts.top_k, experts.width, experts.shared_width
+        model = replace(model, experts=Experts(layers, *sizes, has_gate))
+    if linear := recipe.read_delta_net(fields, {}):
+        widths = linear.num_key_heads, linear.num_value_heads, linear.key_head_dim, linear.value_head_dim
+        model = replace(model, linear=LinearAttention(len(linear.layers), *widths, linear.conv_kernel_dim))
+    if latent := recipe.read_latent(fields):
+        dims = latent.key_value_rank, latent.plain_dim, latent.rotary_dim, latent.value_dim
+        model = replace(model, latent=LatentAttention(latent.query_rank or 0, *dims), head=latent.head_dim)
+    return replace(model, layers=model.layers + predictors, predictors=predictors)
 
 
 def _count_norms(fields: Config, family: FamilyDefaults) -> int:
@@ -246,8 +255,9 @@ def _count_biases(fields: Config, family: FamilyDefaults, model: Transformer) ->
     """Return the number of bias parameters in the projections of all layers."""
     full = model.layers - model.linear.layers
     queries = 2 * model.heads if model.output_gate else model.heads
+    projected = model.latent.compressed if model.latent else model.head * (queries + 2 * model.groups)
     sizes: list[tuple[Bias, int]] = [
-        (family.qkv_bias or family.attention_bias, full * model.head * (queries + 2 * model.groups)),
+        (family.qkv_bias or family.attention_bias, full * projected),
         (family.attention_bias, full * model.hidden),
         (family.mlp_bias, model.layers * ((2 if model.gated else 1) * model.inner + model.hidden)),
     ]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from workers.recipes.finetune import models
+from workers.recipes.finetune.models.config import PREDICTION_LAYERS
 from workers.recipes.finetune.models.family import Bias, Family
 
 SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
@@ -16,15 +17,7 @@ INNER = "intermediate_size"
 KV_HEADS = "num_key_value_heads"
 HEAD_DIM = "head_dim"
 TIED = "tie_word_embeddings"
-EXPERT_SIZES: Final = "num_experts", "num_experts_per_tok", "moe_intermediate_size", "shared_expert_intermediate_size"
-LINEAR_SIZES: Final = {
-    "linear_num_key_heads": 16,
-    "linear_num_value_heads": 32,
-    "linear_key_head_dim": 128,
-    "linear_value_head_dim": 128,
-    "linear_conv_kernel_dim": 4,
-}
-"""The fields of linear attention, with Qwen3.5's defaults."""
+READERS: Final = "read_experts", "read_delta_net", "read_latent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +37,17 @@ class FamilyDefaults:
     """Like `attention_bias`, but excludes the output projection."""
     mlp_bias: Bias = False
     norms_per_layer: int = 2
-    qk_norm: bool = False
+    qk_norm: Bias = False
     output_gate: bool = False
     embedding_norm: bool = False
     learned_positions: bool = False
+    recipe: Family | None = None
+    """The recipe's family, if it has experts or another attention, whose sizes it then reads."""
+
+    @property
+    def has_experts(self) -> bool:
+        """Whether it is a mixture of experts."""
+        return self.recipe is not None and self.recipe.read_experts is not Family.read_experts
 
     @property
     def defaults(self) -> dict[str, int | bool | None]:
@@ -69,49 +69,43 @@ class VisionLanguage:
 
 def convert_family(family: Family) -> FamilyDefaults:
     """Return the architecture of a family of the fine-tuning recipe."""
-    biases = family.attention_bias, family.qkv_bias, family.mlp_bias
+    flags = family.attention_bias, family.qkv_bias, family.mlp_bias, family.qk_norm
     options = {INNER: None, KV_HEADS: None, HEAD_DIM: None, TIED: False}
-    options |= {bias: False for bias in biases if isinstance(bias, str)}
+    options |= {flag: False for flag in flags if isinstance(flag, str)}
     options |= {name: value for name, value in {**family.sizes, **family.defaults}.items() if name in options}
+    has_readers = any(getattr(family, name) is not getattr(Family, name) for name in READERS)
+    if has_readers:
+        options |= {name: value for name, value in family.defaults.items() if _is_size(name, value)}
+    if family.has_prediction_layers:
+        options[PREDICTION_LAYERS] = 0
     return FamilyDefaults(
         tuple(map(family.sizes.get, SIZES)),
         options,
+        {name: (alias, name) for name, alias in family.aliases.items()},
         attention_bias=family.attention_bias,
         qkv_bias=family.qkv_bias,
         mlp_bias=family.mlp_bias,
         norms_per_layer=4 if family.post_norms else 2,
         qk_norm=family.qk_norm,
+        output_gate=family.gates_attention,
+        recipe=family if has_readers else None,
     )
+
+
+def _is_size(name: str, default: object) -> bool:
+    """Return whether a field is a size or an optional list of layers. The estimates ignore sliding windows."""
+    return name != "sliding_window" and (default is None or type(default) is int)
 
 
 ATTENTION_BIAS = "attention_bias"
 TRAINABLE: Final = {name: convert_family(family) for name, family in models.FAMILIES.items()}
-GLM = FamilyDefaults(
-    (40, 4096, 32, 151552, 131072),
-    {INNER: 13696, KV_HEADS: 2, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: True},
-    qkv_bias=ATTENTION_BIAS,
-)
-QWEN3_5 = FamilyDefaults(
-    (32, 4096, 16, 248320, 32768),
-    {
-        **LINEAR_SIZES,
-        "layer_types": None,
-        "full_attention_interval": 4,
-        HEAD_DIM: 256,
-        TIED: False,
-        ATTENTION_BIAS: False,
-    },
-    attention_bias=ATTENTION_BIAS,
-    qk_norm=True,
-    output_gate=True,
-)
 GPT_ALIASES = {
     "num_hidden_layers": ("num_hidden_layers", "n_layer"),
     "num_attention_heads": ("num_attention_heads", "n_head"),
 }
 
 FAMILIES: Final[Mapping[str, FamilyDefaults]] = {
-    **TRAINABLE,  # an entry below takes precedence, because it can describe more than Llama variants
+    **TRAINABLE,
     "bloom": FamilyDefaults(
         (2, 64, 8, 250880, None),
         {TIED: True},
@@ -154,8 +148,7 @@ FAMILIES: Final[Mapping[str, FamilyDefaults]] = {
         attention_bias=ATTENTION_BIAS,
     ),
     "gemma2": replace(TRAINABLE["gemma3_text"], sizes=(26, 2304, 8, 256000, 8192), qk_norm=False),
-    "glm": GLM,
-    "glm4": replace(GLM, norms_per_layer=4),
+    "glm": replace(TRAINABLE["glm4"], norms_per_layer=2),
     "gpt2": FamilyDefaults(
         (12, 768, 12, 50257, 1024),
         {INNER: None, TIED: True},
@@ -180,21 +173,6 @@ FAMILIES: Final[Mapping[str, FamilyDefaults]] = {
     "phi3": FamilyDefaults((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
     "qwen2_5_vl_text": FamilyDefaults(
         (80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True
-    ),
-    "qwen3_5_moe_text": replace(
-        QWEN3_5,
-        sizes=(40, 2048, 16, 248320, 32768),
-        options={**QWEN3_5.options, KV_HEADS: 2, **dict(zip(EXPERT_SIZES, (256, 8, 512, 512), strict=True))},
-    ),
-    "qwen3_5_text": replace(QWEN3_5, options={**QWEN3_5.options, KV_HEADS: 4, INNER: 12288}),
-    "qwen3_moe": FamilyDefaults(
-        (24, 2048, 32, 151936, 32768),
-        {INNER: 6144, KV_HEADS: 4, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False}
-        | {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}
-        | {"decoder_sparse_step": 1, "mlp_only_layers": None},
-        {"num_experts": ("num_local_experts", "num_experts")},
-        attention_bias=ATTENTION_BIAS,
-        qk_norm=True,
     ),
     "qwen3_vl_text": replace(TRAINABLE["qwen3"], sizes=(32, 4096, 32, 151936, 128000)),
 }

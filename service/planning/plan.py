@@ -54,15 +54,17 @@ class ParallelismPlan:
 
     @property
     def order(self) -> tuple[bool, float]:
-        """The sort key: whether it exceeds the memory, and its step time."""
+        """The sort key: whether it exceeds the memory, and then its memory, or otherwise its step time."""
+        if not self.fits:
+            return True, self.needs.total
         has_sole_shards = 1 < self.spread.weights == self.spread.copies
-        return not self.fits, self.seconds * (SOLE_COPY_PENALTY if has_sole_shards else 1)
+        return False, self.seconds * (SOLE_COPY_PENALTY if has_sole_shards else 1)
 
 
 def plans(
     model: Transformer, cluster: ClusterSpec, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
 ) -> list[ParallelismPlan]:
-    """Return all plans without weight sharding for `count` devices, ordered by whether they fit, then by step time."""
+    """Return all plans without weight sharding for `count` devices, those that fit first, ordered by step time."""
     return plan_spreads(model, cluster, spreads(model, count, batch), search, ways)
 
 
@@ -109,13 +111,12 @@ def stages_of(
     layers = np.arange(model.layers + 1)
     seconds = np.full((spread.stages, model.layers + 1, len(ways)), np.inf)
     hop = hop_seconds(model, spread, cluster) * runs
+    limit = USABLE_MEMORY_SHARE * cluster.device.memory
     for way, recompute in enumerate(ways):
         per_layer = layer_seconds(model, spread, recompute, cluster)
         count_bytes = build_stage_memory(model, spread, recompute, runs, cluster.device.is_npu)
         for stage in range(spread.stages):
-            empty_bytes = count_bytes(stage, 0)
-            one_layer_bytes = count_bytes(stage, 1)
-            most = int((USABLE_MEMORY_SHARE * cluster.device.memory - empty_bytes) // (one_layer_bytes - empty_bytes))
+            most = int(min((limit - fixed) // layer_bytes for fixed, layer_bytes in count_bytes(stage)))
             seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * per_layer + hop if most > 0 else np.inf
     seconds[-1] += head_seconds(model, spread, cluster)
     if cluster.host is None:

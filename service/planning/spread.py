@@ -1,15 +1,17 @@
 """3D parallelism configurations and the per-device memory model of a transformer.
 
-Assumes mixed precision, Adam and a 1F1B schedule.
+Assumes mixed precision, Adam and a 1F1B schedule. A mixture of experts is modeled as Muster's recipe runs it, because
+frameworks differ most there: every tensor-parallel rank gets all tokens, and gradients are added in a fixed order.
 """
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from math import gcd
 from typing import Final, Literal, Self, get_args
 
 from service.planning.needs import Needs
-from service.planning.transformer import Transformer
+from service.planning.transformer import Transformer, divide_heads
 
 Recompute = Literal["none", "selective", "full"]
 """Activation recomputation: none, only the attention scores (quadratic in sequence length), or the whole layer."""
@@ -21,6 +23,8 @@ WEIGHT = 2
 GRADIENT = 4
 ADAM = 12
 STATE = WEIGHT + GRADIENT + ADAM
+MASTER_WEIGHT = 4
+"""The float32 weight, which ADAM includes."""
 WORKSPACE_BYTES = 116 << 20
 WORKSPACE_BYTES_PER_FEATURE = 288 << 10
 """The tiles and the reserve of CANN's largest kernel for attention's gradient, and what each feature of a head adds."""
@@ -64,13 +68,14 @@ class Cut:
 
 def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
     """Yield the valid configurations for `count` devices and global batch size `batch`."""
-    # Each tensor-parallel rank holds whole heads and whole experts.
-    for tensor in _common_divisors(count, gcd(model.groups, model.linear.key_heads, model.experts.count)):
+    # Each tensor-parallel rank holds whole experts, or else whole heads.
+    for tensor in _common_divisors(count, model.experts.count or gcd(model.groups, model.linear.key_heads)):
+        sequence = tensor > 1 and not model.experts.layers
         for stages in _common_divisors(count // tensor, count // tensor):
             copies = count // tensor // stages
             for samples in SIZES:
                 if stages <= model.layers and batch % (copies * samples) == 0:
-                    yield Spread(tensor, stages, copies, samples, batch // copies // samples, tensor > 1)
+                    yield Spread(tensor, stages, copies, samples, batch // copies // samples, sequence)
 
 
 def shard_spread(spread: Spread, node: int) -> list[Spread]:
@@ -84,13 +89,27 @@ def _common_divisors(one: int, other: int) -> list[int]:
     return [each for each in range(1, min(one, other) + 1) if one % each == other % each == 0]
 
 
+_count_held = lru_cache(maxsize=64)(Transformer.count_held)  # the search asks for each stage
+
+
 def count_parameters(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
     """Return the number of parameters whose state a device of a stage holds."""
-    # The first stage has the embedding table, and the last one the output head.
-    tables = 1 if stage in (0, spread.stages - 1) else 0
-    if spread.stages == 1 and not model.tied:
-        tables = 2
-    return (model.of_layer * layers + model.table * tables) / spread.tensor / spread.weights
+    return (_count_held(model, spread.tensor) * layers + _count_tables(model, spread, stage)) / spread.weights
+
+
+def count_trained(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
+    """Return the number of parameters that such a device trains."""
+    if model.lora:
+        return model.full_share * model.adapter * layers / spread.tensor / spread.weights
+    return count_parameters(model, spread, stage, layers)
+
+
+def _count_tables(model: Transformer, spread: Spread, stage: int) -> float:
+    """Return a device's parameters of the embedding and the output head. Predictors also read the embedding."""
+    has_head = stage == spread.stages - 1
+    has_embedding = stage == 0 or (has_head and model.predictors > 0)
+    tables = (has_head or has_embedding) if model.tied else has_head + has_embedding
+    return tables * model.table / spread.tensor
 
 
 def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -> float:
@@ -103,22 +122,49 @@ def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -
     replicated = (8 if model.gated else 10) * model.hidden
     query_heads = 2 * model.heads if model.output_gate else model.heads
     attention = 4 * model.head * (query_heads + model.groups)
-    partitioned = model.full_share * attention + (1 - model.full_share) * 2 * model.linear.activations
-    partitioned += count_feed_forward_bytes(model)
-    # Attention scores per token: softmax and dropout.
-    scores = 0 if model.flash or recompute == "selective" else 5 * model.heads * model.length * model.full_share
-    return tokens * (replicated / sequence_parts + (partitioned + scores) / spread.tensor)
+    if model.latent:  # the inputs and outputs of the latents' norms, and the heads without their padding
+        replicated += 4 * model.latent.compressed
+        attention += 2 * model.heads * model.latent.value_dim
+    if not model.flash and recompute != "selective":  # attention scores per token: softmax and dropout
+        attention += 5 * model.heads * model.length
+    mixing = model.full_share * attention * divide_heads(model.groups, spread.tensor)
+    mixing += (
+        (1 - model.full_share) * 2 * model.linear.activations * divide_heads(model.linear.key_heads, spread.tensor)
+    )
+    return tokens * (replicated / sequence_parts + mixing + count_feed_forward_bytes(model, spread.tensor))
 
 
-def count_feed_forward_bytes(model: Transformer) -> float:
-    """Return the bytes per token and layer of the hidden units, and of each active expert's input and output."""
-    return (6 if model.gated else 4) * model.active_inner + 4 * model.sparse_share * model.experts.active * model.hidden
+def count_feed_forward_bytes(model: Transformer, tensor: int) -> float:
+    """Return a device's bytes per token and layer of the hidden units, and of each active expert's input and output.
+
+    Every device has a row for each of a token's experts, including those of other devices.
+    """
+    choices = model.sparse_share * model.experts.active
+    routed = choices * model.experts.inner
+    return (6 if model.gated else 4) * (routed + (model.active_inner - routed) / tensor) + 4 * choices * model.hidden
+
+
+def count_cache_bytes(model: Transformer, tensor: int = 1) -> float:
+    """Return a device's bytes per layer for a rollout batch: the key-value cache, and linear attention's states."""
+    cache = 2 * WEIGHT * model.length * model.groups * model.head * divide_heads(model.groups, tensor)
+    state = 4 * model.linear.state * divide_heads(model.linear.key_heads, tensor)
+    return model.rollout_batch_size * (model.full_share * cache + (1 - model.full_share) * state)
+
+
+def count_startup_bytes(model: Transformer) -> int:
+    """Return a lower bound of the memory of a program's startup trace, which runs a whole layer in any layout."""
+    return (WEIGHT if model.lora else MASTER_WEIGHT + GRADIENT) * model.largest_layer
+
+
+def count_gradient_buffers(model: Transformer, micro_batch_count: int) -> int:
+    """Return how many sums of the gradients exist together. Muster adds micro-batches along a binary tree."""
+    return max(1, micro_batch_count.bit_length() - 1) if model.experts.layers else 1
 
 
 def count_workspace_bytes(model: Transformer, spread: Spread) -> float:
     """Return the largest workspace of an NPU's kernels. Attention's gradient sums its three results in float32."""
     per_token = GRADIENT * (model.head * (model.heads + 2 * model.groups) + 8 * model.heads)
-    sums = spread.samples * model.length * per_token / spread.tensor
+    sums = spread.samples * model.length * per_token * divide_heads(model.groups, spread.tensor)
     return sums + WORKSPACE_BYTES + WORKSPACE_BYTES_PER_FEATURE * model.head
 
 
@@ -129,35 +175,69 @@ def count_in_flight(spread: Spread, stage: int, runs: int = 1) -> float:
     return min(spread.micro_batch_count, in_flight)
 
 
+def count_gathered_bytes(model: Transformer, spread: Spread) -> float:
+    """Return weight sharding's buffers: two layers or the output head while they are gathered, and their gradients."""
+    if spread.weights == 1:
+        return 0.0
+    return (1 if model.lora else 2) * WEIGHT * max(2 * model.count_held(spread.tensor), model.table / spread.tensor)
+
+
 def build_stage_memory(
     model: Transformer, spread: Spread, recompute: Recompute, runs: int, is_npu: bool = False
-) -> Callable[[int, int], float]:
-    """Return the bytes that a device needs, as a function of its stage and layer count. The search calls it often."""
+) -> Callable[[int], list[tuple[float, float]]]:
+    """Return a function from a stage to a device's fixed bytes and its bytes per layer, in each phase of a step.
+
+    The search calls it often.
+    """
     saved = activation_bytes(model, spread, recompute)
     recomputed = activation_bytes(model, spread, "none") - saved  # the layer being recomputed
     backward = recomputed + (count_workspace_bytes(model, spread) if is_npu else 0.0)
-    # With weight sharding: two layers or the output head while they are gathered, and their 16-bit gradients.
-    gathered = 2 * WEIGHT * max(2 * model.of_layer, model.table) / spread.tensor if spread.weights > 1 else 0.0
+    all_logits = 6 * (1 + model.predictors) * spread.samples * model.length * model.words / spread.tensor
+    held = model.count_held(spread.tensor)
+    weight = WEIGHT / spread.weights
+    gradient = GRADIENT * count_gradient_buffers(model, spread.micro_batch_count)
+    trained_share = 0.0 if model.lora else 1 / spread.weights
+    trained = count_trained(model, spread, 0, 1) if model.lora else held / spread.weights
+    layer_state = weight * held + ADAM * trained
+    table_state = weight + ADAM * trained_share
+    cache = count_cache_bytes(model, spread.tensor)
+    gathered = count_gathered_bytes(model, spread)
+    # With weight sharding, a rollout gathers the whole stage, and joins trained experts in a second copy.
+    copies = 2 if model.experts.layers and not model.lora else 1
+    rollout_gather = copies * WEIGHT if spread.weights > 1 else 0
+    last = spread.stages - 1
 
-    def count_bytes(stage: int, layers: int) -> float:
-        logits = 6 * spread.samples * model.length * model.words / spread.tensor if stage == spread.stages - 1 else 0.0
-        activations = count_in_flight(spread, stage, runs) * layers * saved
-        return STATE * count_parameters(model, spread, stage, layers) + activations + gathered + max(backward, logits)
+    def count_bytes(stage: int) -> list[tuple[float, float]]:
+        tables = _count_tables(model, spread, stage) if stage in (0, last) else 0.0
+        temporary = max(backward, all_logits) if stage == last else backward
+        fixed = (table_state + gradient * trained_share) * tables + gathered + temporary
+        phases = [(fixed, layer_state + gradient * trained + count_in_flight(spread, stage, runs) * saved)]
+        if cache:  # removing finished sequences copies one layer's cache at a time
+            phases.append(
+                ((table_state + rollout_gather) * tables + cache, layer_state + rollout_gather * held + cache)
+            )
+        return phases
 
     return count_bytes
 
 
 def needs(model: Transformer, spread: Spread, cut: Cut, is_npu: bool = False) -> Needs:
     """Return the memory breakdown of the most loaded device."""
-    stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
-    total, weights = max(
-        (
-            build_stage_memory(model, spread, mode, cut.runs, is_npu)(stage, layers),
-            count_parameters(model, spread, stage, layers),
-        )
-        for stage, (layers, mode) in stages
+    modes = {mode: build_stage_memory(model, spread, mode, cut.runs, is_npu) for mode in set(cut.recompute)}
+    total, stage = max(
+        (fixed + cut.layers[stage] * per_layer, stage)
+        for stage, mode in enumerate(cut.recompute)
+        for fixed, per_layer in modes[mode](stage)
     )
-    return Needs(*map(round, (WEIGHT * weights, GRADIENT * weights, ADAM * weights, total - STATE * weights)))
+    weights = count_parameters(model, spread, stage, cut.layers[stage])
+    trained = count_trained(model, spread, stage, cut.layers[stage])
+    state = (
+        WEIGHT * weights,
+        GRADIENT * count_gradient_buffers(model, spread.micro_batch_count) * trained,
+        ADAM * trained,
+    )
+    gathered = count_gathered_bytes(model, spread)
+    return Needs(*map(round, (*state, total - sum(state) - gathered, gathered)))
 
 
 def memory(model: Transformer, spread: Spread, cut: Cut) -> int:

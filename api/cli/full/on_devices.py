@@ -46,21 +46,6 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
     return parse_config(fields, reduce(with_field, changes, Json()), length, approximate=approximate)
 
 
-def describe_model(parsed: ParsedModel) -> str:
-    """Return the model's size, and the limits of that count."""
-    lines = [f"{parsed.model.weights:,} parameters, sequence length {parsed.model.length:,}"]
-    if inactive := parsed.model.inactive:
-        active = parsed.model.weights - inactive
-        lines.append(
-            f"{active:,} are active per token. Experts are split over the tensor-parallel ranks, with even load."
-        )
-    if parsed.untested:
-        lines.append(f"Approximation: {parsed.untested}. Size, memory and step time may be far off.")
-    if parsed.is_multimodal:
-        lines.append("Language model only: vision and audio encoders are not counted.")
-    return "\n".join(lines)
-
-
 def choose_transport(device: str, transport: str) -> str:
     """Return the given transport, or else the one that a program uses on checked nodes with this device."""
     is_npu = device.upper() == NPU

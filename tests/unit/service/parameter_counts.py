@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from service.planning.families import MODEL_TYPES, VISION_LANGUAGE
+from workers.recipes.finetune.models import FAMILIES
 
 FIXTURE = Path(__file__).with_suffix(".jsonl")
 TIED = "tie_word_embeddings"
@@ -45,13 +46,33 @@ LINEAR_OPTIONS = [
     {"num_hidden_layers": 7, "full_attention_interval": 3, "linear_conv_kernel_dim": 3, "num_key_value_heads": 5},
     {"linear_num_key_heads": 3, "linear_num_value_heads": 9, "linear_key_head_dim": 10, "linear_value_head_dim": 14},
 ]
+SIGMOID_FAMILIES = ("deepseek_v3", "kimi_k2", "glm4_moe", "glm4_moe_lite")
+SIGMOID_OPTIONS = [
+    {"num_hidden_layers": 6, "n_routed_experts": 24, "moe_intermediate_size": 19, "n_shared_experts": 3},
+    {"num_hidden_layers": 6, "num_local_experts": 16, "num_nextn_predict_layers": 2, "use_qk_norm": True},
+    {"mlp_layer_types": ["sparse", "dense", "dense"], "first_k_dense_replace": 0},
+    {"q_lora_rank": 37, "kv_lora_rank": 41, "qk_rope_head_dim": 6, "qk_nope_head_dim": 10, "v_head_dim": 26},
+    {"q_lora_rank": None, "attention_bias": True},
+    {"attention_bias": True},
+]
+LATENT_FAMILIES = ("deepseek_v3", "kimi_k2", "glm4_moe_lite")
+HEAD_FIELDS = ("num_key_value_heads", "head_dim")
+"""Latent attention determines them, and the planner refuses other values."""
+STAND_INS = {
+    "kimi_k2": {"model_type": "deepseek_v3"},
+    "telechat3": {"model_type": "llama", "head_dim": 128, **FAMILIES["telechat3"].sizes},
+}
+"""transformers lacks these families. Each has the weights of another, whose defaults are replaced."""
 VISION = {"vision_config": {"depth": 1, "num_hidden_layers": 1}}
 
 
 def generate_configs():
     for name in MODEL_TYPES:
         base = {"model_type": name}
-        options = OPTIONS + EXPERT_OPTIONS * ("moe" in name) + LINEAR_OPTIONS * ("qwen3_5" in name)
+        options = OPTIONS + EXPERT_OPTIONS * ("moe" in name and "qwen" in name) + LINEAR_OPTIONS * ("qwen3_5" in name)
+        options += SIGMOID_OPTIONS * (name in SIGMOID_FAMILIES)
+        if name in LATENT_FAMILIES:
+            options = [{key: value for key, value in each.items() if key not in HEAD_FIELDS} for each in options]
         yield base
         if name in VISION_LANGUAGE:
             yield from (base | VISION | {"text_config": ODD | option} for option in options)
@@ -74,7 +95,8 @@ def count_parameters(fields):
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
-    config = AutoConfig.for_model(**copy.deepcopy(fields))
+    given = {name: value for name, value in fields.items() if name != "model_type"}
+    config = AutoConfig.for_model(**copy.deepcopy(STAND_INS.get(fields["model_type"], fields) | given))
     with torch.device("meta"):
         if fields["model_type"] in VISION_LANGUAGE:
             whole = AutoModelForImageTextToText.from_config(config)

@@ -18,6 +18,8 @@ from tests.unit.service.parameter_counts import FIXTURE
 REFERENCES = [json.loads(line) for line in FIXTURE.read_text().splitlines()]
 SPREAD = Spread(tensor=2, stages=1, copies=1, samples=16, micro_batch_count=1)
 LLAMA = {"model_type": "llama"}
+DEEPSEEK_V3 = {"model_type": "deepseek_v3", "max_position_embeddings": 163840, "num_nextn_predict_layers": 1}
+DEEPSEEK_V3 |= {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
 CHATGLM = {
     "model_type": "chatglm",
     "ffn_hidden_size": 13696,
@@ -83,7 +85,9 @@ def test_an_approximation_reads_common_field_names():
         ({"model_type": "dbrx", "ffn_config": {"moe_num_experts": 16}}, "mixture-of-experts"),
         ({"model_type": "qwen3_moe", "num_experts": 4}, "num_experts_per_tok is 8"),
         ({"model_type": "qwen3_moe", "mlp_only_layers": 0}, "mlp_only_layers is 0"),
-        ({"model_type": "qwen3_5_text", "layer_types": ["full_attention"]}, "1 of the 32 layers"),
+        ({"model_type": "deepseek_v3", "num_key_value_heads": 8}, "num_key_value_heads is 8"),
+        ({"model_type": "glm4_moe_lite", "mlp_layer_types": ["dense"]}, "mlp_layer_types .* 47 entries"),
+        ({"model_type": "qwen3_5_text", "layer_types": ["full_attention"]}, "layer_types .* 32 entries"),
         ({"is_encoder_decoder": True, "d_model": 512}, "decoder-only"),
     ],
 )
@@ -129,6 +133,58 @@ def test_linear_attention_is_linear_in_the_sequence_length():
         short, long = (parse_config(config, overrides, length).model for length in (2**19, 2**20))
         for measure in (measure_layer, lambda model: activation_bytes(model, SPREAD, "none")):
             assert measure(long) / measure(short) == pytest.approx(growth, rel=0.05)
+
+
+def test_a_rank_holds_its_heads_and_experts_but_all_down_projections_and_routers():
+    model = parse_config(DEEPSEEK_V3, {"first_k_dense_replace": 0}).model
+    replicated = 7168 * (1536 + 512 + 64 + 256)
+    heads = 128 * (1536 * 192 + 512 * 256 + 128 * 7168)
+    experts = 257 * 3 * 7168 * 2048
+    assert model.count_held(64) == pytest.approx(replicated + (heads + experts) / 64, rel=1e-5)
+    assert model.count_held(256) == pytest.approx(replicated + heads + experts / 256, rel=1e-5)
+    assert max(item.tensor for item in spreads(model, 512, 1)) == 256
+    saved = [activation_bytes(model, replace(SPREAD, tensor=tensor), "selective") for tensor in (8, 64)]
+    assert saved[1] > 0.9 * saved[0], "every rank has rows for all of a token's experts"
+
+
+@pytest.mark.parametrize("model_type", ["deepseek_v3", "glm4_moe", "glm4_moe_lite"])
+def test_prediction_layers_count_only_on_request(model_type):
+    config = {"model_type": model_type, "num_hidden_layers": 5, "num_nextn_predict_layers": 1}
+    changes = {}, {"num_nextn_predict_layers": 2}, {"num_hidden_layers": 7}
+    plain, predicting, deeper = (parse_config(config, change) for change in changes)
+    hidden = plain.model.hidden
+    assert (plain.omitted_predictors, predicting.omitted_predictors) == (1, 0)
+    assert predicting.model.weights == deeper.model.weights + 2 * (2 * hidden + 3) * hidden
+
+
+def test_the_cache_of_a_rollout_batch_decides_whether_a_layout_fits(tmp_path):
+    config = {"model_type": "qwen3", "num_hidden_layers": 36, "intermediate_size": 12288, "num_key_value_heads": 8}
+
+    def plan(*options):
+        return run_plan(tmp_path, config, "--length=2560", "--flash", "--batch=1", "--lora=8", *options).stdout
+
+    assert "key-value cache of 24 GB" in plan("--rollout-batch-size=64")
+    small, large = (json.loads(plan("--json", f"--rollout-batch-size={size}"))[0] for size in (64, 256))
+    assert small["memory"] == pytest.approx(2 * 8.19e9 + 37 * 64 * 2560 * 2 * 8 * 128 * 2, rel=0.01)
+    assert (small["fits"], large["fits"]) == (True, False)
+
+
+LIMITATIONS = "cannot start", "all-to-all", "cross the network", "context parallelism", "quantized", "latent key-value"
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "expected"),
+    [
+        (DEEPSEEK_V3, "--ranks=1024 --length=4096", {"cannot start", "all-to-all", "cross the network", "quantized"}),
+        (DEEPSEEK_V3, "--ranks=61 --lora=8", {"context parallelism", "quantized"}),
+        (DEEPSEEK_V3, "--ranks=61 --lora=8 --length=4096 --rollout-batch-size=8", {"quantized", "latent key-value"}),
+        ({"model_type": "deepseek_v3", "num_hidden_layers": 4, "n_routed_experts": 16}, "--length=512", set()),
+    ],
+)
+def test_the_plan_names_only_the_limitations_that_apply(tmp_path, config, options, expected):
+    output = run_plan(tmp_path, config, "--device=910B", "--batch=1", "--flash", *options.split()).stdout
+    assert {text for text in LIMITATIONS if text in output} == expected, output
+    assert ("12,078 GB, which alone fill 210 devices" in output) == ("cannot start" in expected)
 
 
 def measure_layer(model):

@@ -49,6 +49,7 @@ FAMILY = replace(
         "topk_group": 1,
         "routed_scaling_factor": 1.8,
         "norm_topk_prob": True,
+        "mlp_layer_types": None,
     },
     has_published_code=False,
     read_experts=read_experts,

@@ -53,6 +53,7 @@ FAMILY = Family(
         "num_experts_per_tok": 8,
         "moe_intermediate_size": 768,
         "decoder_sparse_step": 1,
+        "mlp_only_layers": None,
         "router_aux_loss_coef": 0.001,
     },
     aliases={"num_experts": "num_local_experts"},
