@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 
-from workers.recipes.finetune.models.config import Config
+from workers.recipes.finetune.models.config import Config, LatentConfig, select_lora_targets
 from workers.recipes.finetune.settings import MLP, Params
 
 STATE_BYTES = 12
 """Per trained parameter: the weight and the two moments of AdamW, in float32."""
 HALF_DTYPES = ("bfloat16", "float16")
+Shape = tuple[int, int]
 
 
 def estimate_checkpoint(config: Config, params: Params, parameters: int, execution: str) -> tuple[int, int] | None:
@@ -19,23 +20,31 @@ def estimate_checkpoint(config: Config, params: Params, parameters: int, executi
         return None
     if not params.lora and not params.frozen_layers:
         return STATE_BYTES * parameters, 0
-    layers = range(params.frozen_layers, config.num_hidden_layers)
+    layers = range(params.frozen_layers, config.num_hidden_layers + config.prediction_layers)
     projections = [each for index in layers for each in _list_projections(config, index)]
     hidden = config.hidden_size
     if params.lora:
         unfrozen = config.vocab_size * hidden if params.lora_head else 0
-        added = sum(params.lora * (hidden + width) for name, width in projections if name in params.lora_targets)
+        targets = select_lora_targets(config, params)
+        added = sum(params.lora * sum(shape) for name, shape in projections if name in targets)
     else:
-        unfrozen = sum(hidden * width for _, width in projections)
+        unfrozen = sum(rows * columns for _, (rows, columns) in projections) + config.prediction_layers * 2 * hidden**2
         added = 0
     dtype = config.values.get("dtype") or config.values.get("torch_dtype")
     frozen_bytes = 2 if dtype in HALF_DTYPES and execution != "graph" else 4
     return STATE_BYTES * (unfrozen + added), frozen_bytes * (parameters - unfrozen)
 
 
-def _list_projections(config: Config, index: int) -> Iterator[tuple[str, int]]:
-    """Yield the name of each matrix in a layer, and its size along the axis that is not the hidden size."""
-    yield from _describe_attention(config, index).items()
+def _list_projections(config: Config, index: int) -> Iterator[tuple[str, Shape]]:
+    """Yield the name of each matrix in a layer, and its sizes in either order."""
+    if config.latent:
+        yield from _describe_latent_attention(config, config.latent).items()
+    else:
+        yield from ((name, (config.hidden_size, width)) for name, width in _describe_attention(config, index).items())
+    yield from ((name, (config.hidden_size, width)) for name, width in _list_mlp_widths(config, index))
+
+
+def _list_mlp_widths(config: Config, index: int) -> Iterator[tuple[str, int]]:
     experts = config.experts
     if not experts or index not in experts.layers:
         widths = [config.intermediate_size]
@@ -44,8 +53,23 @@ def _list_projections(config: Config, index: int) -> Iterator[tuple[str, int]]:
         yield "gate", experts.count
         if experts.shared_width:
             widths.append(experts.shared_width)
+        if experts.shared_width and not experts.routing:
             yield "shared_expert_gate", 1
-    yield from ((name, width) for width in widths for name in MLP)
+    factors = {"gate_up_proj": 2, "down_proj": 1} if config.fuses_gate_up else dict.fromkeys(MLP, 1)
+    yield from ((name, factor * width) for width in widths for name, factor in factors.items())
+
+
+def _describe_latent_attention(config: Config, sizes: LatentConfig) -> dict[str, Shape]:
+    hidden = config.hidden_size
+    heads = config.num_attention_heads
+    shapes = {
+        "kv_a_proj_with_mqa": (hidden, sizes.key_value_rank + sizes.rotary_dim),
+        "kv_b_proj": (sizes.key_value_rank, heads * (sizes.plain_dim + sizes.value_dim)),
+        "o_proj": (hidden, heads * sizes.value_dim),
+    }
+    if sizes.query_rank is None:
+        return shapes | {"q_proj": (hidden, heads * sizes.key_dim)}
+    return shapes | {"q_a_proj": (hidden, sizes.query_rank), "q_b_proj": (sizes.query_rank, heads * sizes.key_dim)}
 
 
 def _describe_attention(config: Config, index: int) -> dict[str, int]:

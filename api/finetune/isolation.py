@@ -124,7 +124,8 @@ def main() -> None:
     files = {name: Path(name) for name in body["files"]}
     access = SourceAccess(sees_all_paths=body["is_one_machine"], inherited=body.get("inherited", {}))
     try:
-        result = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access).model_dump()
+        report = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access)
+        result = report.model_dump() | {"footprint": report.footprint}
     except Refusal as error:
         result = {"refusal": Message.of(error.reason).model_dump(), "field": error.field}
     json.dump(result, sys.stdout)

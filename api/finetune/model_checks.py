@@ -9,12 +9,13 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from service.planning.configs import parse_config
+from service.planning.transformer import Transformer
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import HubAccess
-from workers.recipes.finetune.models import read_config, read_teacher_config
-from workers.recipes.finetune.models.config import Config
-from workers.recipes.finetune.settings import Params
+from workers.recipes.finetune.models import merge_config, read_config, read_teacher_config
+from workers.recipes.finetune.models.config import PREDICTION_LAYERS, Config
+from workers.recipes.finetune.settings import Params, derive_teacher_params
 from workers.text.teacher import compare_tokenizers, fetch_teacher
 from workers.weights.huggingface.extension import compare_base, fetch_parts, read_trainable_adapter
 from workers.weights.huggingface.token_rows import describe_own_rows, find_own_rows
@@ -27,10 +28,11 @@ SHAPE_FIELDS = (
     *("vocab_size", "hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "head_dim"),
     *("num_experts", "num_local_experts", "moe_intermediate_size", "shared_expert_intermediate_size"),
     *("linear_num_key_heads", "linear_num_value_heads", "linear_key_head_dim", "linear_value_head_dim"),
-    "linear_conv_kernel_dim",
+    *("linear_conv_kernel_dim", "n_routed_experts", "n_shared_experts", "first_k_dense_replace"),
+    *("q_lora_rank", "kv_lora_rank", "qk_rope_head_dim", "qk_nope_head_dim", "v_head_dim"),
 )
 """The fields of config.json that determine the shape of a weight."""
-COUNT_FIELDS = ("num_hidden_layers", "attention_bias", "mlp_bias")
+COUNT_FIELDS = ("num_hidden_layers", "attention_bias", "mlp_bias", "use_qk_norm")
 """With a lower value of these, a job omits weights. With a higher one, it lacks some."""
 UNKNOWN_VOCAB_SIZE = (1 << 31) - 1
 
@@ -42,8 +44,8 @@ class CheckedModel:
     revision: str | None
     tokenizer: Path
     vocab_size: int
-    parameters: int | None
-    """The parameter count of the published model, or None if the planner cannot count it."""
+    shape: Transformer | None
+    """The sizes of the published model, or None if the planner cannot count them."""
     config: Config
     notes: tuple[Reason, ...] = ()
 
@@ -60,10 +62,10 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         if not is_extended:  # an extended model is untied if its head differs
             check_tied_head(model.folder, config.values, params.config)
     _check_overrides(stored, params.config)
-    parameters = count_parameters(given, params.config)
+    shape = read_shape(merge_config(given, params), config)
     notes = _check_context(config.values, params)
     if not is_extended:
-        return CheckedModel(model.revision, model.folder, config.vocab_size, parameters, config, notes)
+        return CheckedModel(model.revision, model.folder, config.vocab_size, shape, config, notes)
     vocab_size, own_rows = _read_vocabulary(model, adapter) if adapter else (config.vocab_size, [])
     new_ids = write_tokenizer(scratch, model.folder, adapter.folder if adapter else None, params.add_tokens)
     shutil.copyfile(model.folder / "config.json", scratch / "config.json")  # it may name stop tokens
@@ -72,21 +74,23 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         *describe_own_rows(own_rows, new_ids, params.add_tokens),
         *describe_changed_text(scratch, params.add_tokens),
     )
-    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, config, notes)
+    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), shape, config, notes)
 
 
-def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> list[Reason]:
-    """Check the teacher, and return notes. The job also compares the weights. Raises ValueError or ProgramError."""
+def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> tuple[Transformer | None, list[Reason]]:
+    """Return the teacher's sizes, and notes. The job also compares the weights. Raises ValueError or ProgramError."""
     name = str(params.teacher)
     model, adapter = fetch_teacher(ModelSource(hub), name, params.teacher_revision, weights=False)
-    read_teacher_config(read_config_file(model), params)
+    given = read_config_file(model)
+    _, config = read_teacher_config(given, params)
     if not (adapter or params.config) and model.folder.samefile(student.tokenizer):
         raise ProgramError(Reason.of("teacher_is_student", teacher=name))
     with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
         write_tokenizer(Path(scratch), model.folder, adapter.folder if adapter else None)
         if not (Path(scratch) / TOKENIZER).is_file():
             raise ProgramError(Reason.of("text_no_tokenizer", folder=name))
-        return compare_tokenizers(student.tokenizer, Path(scratch), name, has_template=bool(params.template))
+        notes = compare_tokenizers(student.tokenizer, Path(scratch), name, has_template=bool(params.template))
+    return read_shape(merge_config(given, derive_teacher_params(params)), config), notes
 
 
 def read_config_file(model: PretrainedModel) -> dict[str, Any]:
@@ -98,10 +102,11 @@ def read_config_file(model: PretrainedModel) -> dict[str, Any]:
         raise ValueError(Reason.of("finetune_config", model=model.name, why=why)) from error
 
 
-def count_parameters(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> int | None:
-    """Return a model's parameter count, or None if the planner cannot count it."""
+def read_shape(values: Mapping[str, Any], config: Config) -> Transformer | None:
+    """Return the sizes of a model with these fields of config.json, or None if the planner cannot count them."""
+    predictors = {PREDICTION_LAYERS: config.prediction_layers} if config.prediction_layers else {}
     try:
-        return parse_config(config, overrides).model.weights
+        return parse_config(values, predictors).model
     except ValueError:  # the count only serves an early warning, and the job estimates its memory itself
         return None
 

@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from api.finetune.memory import describe_size
 from api.finetune.model_checks import CheckedModel, check_model, check_teacher
 from api.finetune.pretrain_checks import check_pretraining
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Refusal, Report, Span, refusing
@@ -53,9 +54,14 @@ def _check_rollouts(spec: JobFields, params: Params, files: Mapping[str, Path]) 
         for reward in params.reward:
             check_reward(reward, files, has_own_python=bool(spec.python))
     notes = [Reason.of("rewards_not_run")] if params.reward else []
-    count = math.ceil(batch / (params.rollout_batch_size or choose_batch_size(batch, params.group_size)))
+    count = math.ceil(batch / _find_rollout_batch_size(spec, params))
     copies = count_model_copies(spec)
     return [*notes, Reason.of("rollouts_few_batches", count=count, copies=copies)] if count < copies else notes
+
+
+def _find_rollout_batch_size(spec: JobFields, params: Params) -> int:
+    batch = spec.micro_batch_count * spec.shard_batch
+    return min(batch, params.rollout_batch_size or choose_batch_size(batch, params.group_size))
 
 
 def _check_prompts(path: Path) -> list[Reason]:
@@ -81,12 +87,14 @@ def _check_training(
         with refusing("model"):
             model = check_model(params, hub, Path(scratch))
         with refusing("teacher"):
-            teacher_notes = check_teacher(params, model, hub) if params.teacher else []
+            teacher, teacher_notes = check_teacher(params, model, hub) if params.teacher else (None, [])
         report = _check_data(spec, params, model, files, max_records)
     notes = [*map(Message.of, (*model.notes, *teacher_notes)), *report.notes]
-    is_partly_frozen = params.uses_lora or params.frozen_layers
-    parameters = None if is_partly_frozen else model.parameters
-    return report.model_copy(update={"notes": notes, "trained_parameters": parameters})
+    shape = model.shape
+    if shape and params.is_on_policy:
+        length = report.counts.get("length", 0) + params.max_completion_length
+        shape = replace(shape, length=length, rollout_batch_size=_find_rollout_batch_size(spec, params))
+    return report.model_copy(update={"notes": notes, **describe_size(spec, params, shape, teacher)})
 
 
 def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Preview | None = None) -> int:

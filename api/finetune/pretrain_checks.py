@@ -5,10 +5,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from api.finetune.checkpoint_size import estimate_checkpoint
-from api.finetune.model_checks import UNKNOWN_VOCAB_SIZE, check_model, count_parameters, read_config_file
+from api.finetune.memory import describe_size
+from api.finetune.model_checks import UNKNOWN_VOCAB_SIZE, check_model, read_config_file, read_shape
 from api.finetune.report import Message, Report, refusing
 from api.finetune.resuming import create_schedule
 from api.finetune.source_checks import SourceAccess, Survey, plan_mixture, read_sources, review_plan
+from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
@@ -27,15 +29,15 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
     check = _check_pretrained if params.is_pretrained else _check_from_scratch
     with refusing("sources"):
         survey = read_sources(spec, params, access)
-    revision, config, parameters, notes = check(params, survey, hub, scratch)
+    revision, config, shape, notes = check(params, survey, hub, scratch)
     if spec.steps is None:  # an edited spec may count epochs
         return Report(revision=revision, notes=_abridge_notes([*notes, *survey.notes]))
     with refusing("weights"):
         plan = plan_mixture(spec, params, survey.catalogs)
-    plan.parameters = parameters
+    plan.parameters = shape.weights if shape else None
     for source in plan.sources:
         source.sample = survey.samples.get(source.name)
-    if parameters and (sizes := estimate_checkpoint(config, params, parameters, spec.execution)):
+    if shape and (sizes := estimate_checkpoint(config, params, shape.weights, spec.execution)):
         plan.checkpoint_bytes, plan.frozen_bytes = sizes
     schedule = create_schedule(spec.steps, params)
     schedule_notes = []
@@ -45,8 +47,7 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
             *RemainingSchedule(schedule.zero_from, spec.steps).list_notes(),
         ]
     notes = [*notes, *survey.notes, *review_plan(plan, params), *schedule_notes]
-    trained = None if params.uses_lora or params.frozen_layers else parameters
-    return Report(revision=revision, notes=_abridge_notes(notes), trained_parameters=trained, plan=plan)
+    return Report(revision=revision, notes=_abridge_notes(notes), plan=plan, **describe_size(spec, params, shape))
 
 
 def _abridge_notes(notes: list[Reason]) -> list[Message]:
@@ -64,21 +65,21 @@ def _abridge_notes(notes: list[Reason]) -> list[Message]:
 
 def _check_pretrained(
     params: Params, survey: Survey, hub: HubAccess, scratch: Path
-) -> tuple[str | None, Config, int | None, list[Reason]]:
-    """Return the model's revision, its configuration, its parameter count and notes."""
+) -> tuple[str | None, Config, Transformer | None, list[Reason]]:
+    """Return the model's revision, its configuration, its sizes and notes."""
     with refusing("model"):
         model = check_model(params, hub, scratch)
     tokenizer = PretrainedModel(model.tokenizer, str(params.model), model.revision)
     _match_vocabulary(params, survey, tokenizer, model.vocab_size, scratch)
     with refusing("sources"):
         survey.check_tokens(model.vocab_size)
-    return model.revision, model.config, model.parameters, [*model.notes]
+    return model.revision, model.config, model.shape, [*model.notes]
 
 
 def _check_from_scratch(
     params: Params, survey: Survey, hub: HubAccess, scratch: Path
-) -> tuple[str | None, Config, int | None, list[Reason]]:
-    """Like `_check_pretrained`. The count is None if the vocabulary depends on a source that was not read."""
+) -> tuple[str | None, Config, Transformer | None, list[Reason]]:
+    """Like `_check_pretrained`. The sizes are None if the vocabulary depends on a source that was not read."""
     field = "model" if params.model else "config"
     with refusing(field):
         base = ModelSource(hub).fetch_metadata(params.model, params.revision) if params.model else None
@@ -93,8 +94,8 @@ def _check_from_scratch(
         _, config, values = describe_new_model(given, params, assumed)
     with refusing("sources"):
         survey.check_tokens(config.vocab_size)
-    parameters = None if is_open else count_parameters(values, {})
-    return base.revision if base else None, config, parameters, []
+    shape = None if is_open else read_shape(values, config)
+    return base.revision if base else None, config, shape, []
 
 
 def _match_vocabulary(

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
+from pydantic.json_schema import SkipJsonSchema
 
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import MESSAGES, Reason
@@ -108,6 +109,8 @@ class Report(BaseModel):
     plan: Plan | None = None
     """Only for pretraining."""
     reward_test: RewardTest | None = None
+    footprint: SkipJsonSchema[dict[str, float]] = Field({}, exclude=True)
+    """The fields of a `Footprint` in memory.py. A response omits them, and its schema would list that class."""
 
 
 class Refusal(ValueError):

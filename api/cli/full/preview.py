@@ -101,9 +101,9 @@ def _check_spec(
         raise ValueError(format_errors(draft.errors))
     hub = read_hub_access(os.environ | read_hub_variables())
     report = run_preflight(draft.fields, files, hub, max_records, SourceAccess(variables=os.environ))
-    why = check_npu_memory(draft.fields, report, None)
+    excess = check_npu_memory(draft.fields, report, None)
     sized = choose_micro_batch(request, resolved.spec, report)
-    notes = [*sized.notes, *explain_planned_size(draft.fields, report.plan), *filter(None, [why])]
+    notes = [*sized.notes, *explain_planned_size(draft.fields, report.plan), *([excess[1]] if excess else [])]
     return {"spec": sized.spec, "preview": report.model_dump(), "warnings": [*resolved.warnings, *notes]}
 
 

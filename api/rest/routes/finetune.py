@@ -205,10 +205,10 @@ def _keep_choices(request: RecipeRequest, spec: Json, job: str, back: Backend) -
 def _check_memory(spec: JobFields, report: Report, back: Backend) -> list[Reason]:
     """Refuse a job that no NPU can hold. If the NPUs' size is unknown, or larger ones may be added, only warn."""
     npu_bytes = find_npu_memory(back.queries.nodes())
-    why = check_npu_memory(spec, report, npu_bytes)
-    if why and npu_bytes and Supply.load(back).provider is None:
-        raise _create_problem("weight_sharding", why)
-    return [why] if why else []
+    excess = check_npu_memory(spec, report, npu_bytes)
+    if excess and npu_bytes and Supply.load(back).provider is None:
+        raise _create_problem(*excess)
+    return [excess[1]] if excess else []
 
 
 def check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:
