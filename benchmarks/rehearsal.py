@@ -20,9 +20,9 @@ the oversubscription. A phase's row has the mean CPU time of a rank, that of the
 bytes that a rank sent or received. Failure detection is the CPU time along the longest chain of ranks that noticed each
 other's exit. A heartbeat is what HCCL adds each second.
 
-**DeepSeek.** The Protocol level with the 45,395 tensors of DeepSeek-V3 without multi-token prediction, and the same
-goals. These include 58 routers' biases, whose updates are all-reduced through the host at their real size. The layout
-is Qwen's, for comparison: the real weights would need a larger replica.
+**DeepSeek.** The Protocol level and its goals, on 256 members or with `--full` on 1,024, with the 45,395 tensors of
+DeepSeek-V3 without multi-token prediction. These include 58 routers' biases, whose updates are all-reduced through the
+host at their real size. The layout is Qwen's, for comparison: the real weights would need a larger replica.
 
 **Time.** The controller, the databases on PostgreSQL and the API take the guide's 256-rank job through 500,000 steps of
 9 s on a simulated clock, beside other teams' jobs. It meets 30 failures, node replacements, a controller failover, a
@@ -38,6 +38,7 @@ from the navigation until its charts, ranks, events and log are drawn, without i
 
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from benchmarks.rehearsing import long_job, protocol, real_ranks
 from benchmarks.report import Report, create_parser
@@ -48,6 +49,10 @@ LEVELS: dict[str, Callable[[Report], None]] = {
     "deepseek": protocol.measure_deepseek,
     "time": long_job.measure,
 }
+FULL_LEVELS = {
+    "ranks": real_ranks.measure_most,
+    "deepseek": partial(protocol.measure_deepseek, ranks=protocol.DEEPSEEK.ranks),
+}
 
 
 def main() -> int:
@@ -56,7 +61,7 @@ def main() -> int:
     parser.add_argument("--only", choices=LEVELS, nargs="+", help="run only these levels")
     options = parser.parse_args()
     report = Report("rehearsal", ("level", "measurement", "result"))
-    levels = LEVELS | {"ranks": real_ranks.measure_most} if options.full else LEVELS
+    levels = LEVELS | FULL_LEVELS if options.full else LEVELS
     for level in options.only or levels:
         levels[level](report)
     return report.end(options.check)

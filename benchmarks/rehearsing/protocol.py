@@ -2,7 +2,7 @@
 
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from benchmarks.rehearsing.tensors import DEEPSEEK_V3, Model
 from benchmarks.report import Report, format_cell
@@ -95,9 +95,10 @@ def measure(report: Report) -> None:
         add_outcome(report, scenario, run_scenario(scenario))
 
 
-def measure_deepseek(report: Report) -> None:
+def measure_deepseek(report: Report, ranks: int = 256) -> None:
     """Run the scenario with DeepSeek-V3's tensors."""
-    add_outcome(report, DEEPSEEK, run_scenario(DEEPSEEK))
+    scenario = replace(DEEPSEEK, ranks=ranks)
+    add_outcome(report, scenario, run_scenario(scenario))
 
 
 def add_outcome(report: Report, scenario: Scenario, outcome: Outcome) -> None:
