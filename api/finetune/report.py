@@ -109,7 +109,7 @@ class Report(BaseModel):
     plan: Plan | None = None
     """Only for pretraining."""
     reward_test: RewardTest | None = None
-    footprint: SkipJsonSchema[dict[str, float]] = Field({}, exclude=True)
+    footprint: SkipJsonSchema[dict[str, float]] = Field(default={}, exclude=True)
     """The fields of a `Footprint` in memory.py. A response omits them, and its schema would list that class."""
 
 

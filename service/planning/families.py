@@ -70,7 +70,7 @@ class VisionLanguage:
 def convert_family(family: Family) -> FamilyDefaults:
     """Return the architecture of a family of the fine-tuning recipe."""
     flags = family.attention_bias, family.qkv_bias, family.mlp_bias, family.qk_norm
-    options = {INNER: None, KV_HEADS: None, HEAD_DIM: None, TIED: False}
+    options: dict[str, int | bool | None] = {INNER: None, KV_HEADS: None, HEAD_DIM: None, TIED: False}
     options |= {flag: False for flag in flags if isinstance(flag, str)}
     options |= {name: value for name, value in {**family.sizes, **family.defaults}.items() if name in options}
     has_readers = any(getattr(family, name) is not getattr(Family, name) for name in READERS)
