@@ -33,6 +33,7 @@ FAMILIES = list(ARCHITECTURES)[list(ARCHITECTURES).index("deepseek_v3") :]
 DRAWS = 20
 TOLERANCE = 1e-4
 KINDS = {"gradient of": "gradient", "update of": "update", "logits of": "logit of an export"}
+KINDS |= {"exported": "exported MTP weight"}
 LAYOUTS: dict[str, tuple[int, Json]] = {
     "one rank": (1, {}),
     "three replicas": (3, {}),
@@ -56,7 +57,9 @@ def check_gradients(report: Report, families: Sequence[str]) -> None:
                     found = measure_errors(reference, draw, Path(folder), math.inf)
                 errors += [(error, name, draw.seed) for name, error in found.items()]
             for prefix, kind in KINDS.items():
-                worst, name, seed = max(each for each in errors if prefix in each[1])
+                if not (selected := [each for each in errors if prefix in each[1]]):
+                    continue
+                worst, name, seed = max(selected)
                 report.row(f"{family}: {name}, draw {seed}", f"{worst:.1e}")
                 goal = f"{family}: in {DRAWS} draws, every {kind} is within {TOLERANCE:g} of transformers'"
                 report.goal(goal, f"{worst:.1e}", worst <= TOLERANCE)

@@ -12,7 +12,7 @@ README_CLAIMS = {
     "Get the same weights every time": [
         "e2e/test_demo.py",
     ],
-    "Fine-tune Llama, Qwen2 to Qwen3.5, Mistral, Gemma 3, DeepSeek-V3 or GLM-4 in one command.": [
+    "Fine-tune Llama, Qwen2 to Qwen3.5, Mistral, Gemma 3, DeepSeek-V3, GLM-4 or TeleChat3 in one command.": [
         "e2e/test_finetune.py::test_two_commands_give_a_fine_tuned_model",
         "e2e/test_flaky_rewards.py",
     ],

@@ -104,6 +104,7 @@ def test_a_fine_tune_of_fp8_weights_has_complete_exports(reference, tmp_path, mo
     spec = {"epochs": 2, "shards": 1, "shard_batch": 2, "execution": "eager"}
     run = train(PROGRAM, ranks, tmp_path, **describe_job(None, params, layout={"tensor": ranks}, **spec))
     assert not has_code("\n".join(run.reports[0].notes), "weights_unused")
+    assert has_code("\n".join(run.reports[0].notes), "weights_mtp_copied") == (model not in ("qwen3", "glm4"))
     export_both(tmp_path)
     initial, *_, final = list_values(run, "eval_loss")
     assert final < initial - 0.01

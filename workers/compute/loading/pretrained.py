@@ -16,6 +16,7 @@ from workers.numerics.state import Array
 from workers.program import Program
 from workers.weights.huggingface.metadata import ModelMetadata
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES
+from workers.weights.huggingface.prediction import find_layers
 from workers.weights.pretrained.binding import get_binding, get_source
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
@@ -95,6 +96,12 @@ def describe_unused_tensors(program: Program, export: ModelMetadata | None) -> t
     if prefixes := [f"{prefix}*" for prefix in COPIED_PREFIXES if any(name.startswith(prefix) for name in copied)]:
         notes.append(Reason.of("weights_copied", names=", ".join(prefixes)))
     return tuple(notes)
+
+
+def describe_untrained_predictions(export: ModelMetadata | None) -> list[Reason]:
+    """Return a note if the export copies the base's layers for multi-token prediction."""
+    layers = find_layers(export.copied) if export else ()
+    return [Reason.of("weights_mtp_copied", names=", ".join(f"{each}*" for each in sorted(layers)))] if layers else []
 
 
 def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None:

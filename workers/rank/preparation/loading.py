@@ -34,7 +34,7 @@ from workers.compute.loading.error_hints import of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
 from workers.compute.loading.prefetching import create_safeguards
-from workers.compute.loading.pretrained import describe_unused_tensors
+from workers.compute.loading.pretrained import describe_untrained_predictions, describe_unused_tensors
 from workers.compute.optimizers.factory import compare_rate, compare_schedule
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import Sum
@@ -143,8 +143,10 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         check_metric_names(program.evaluate, work.monitor)
     notes = [*describe_mindspore(), *notes_of(work.params, code), *reset_modes(work.execution)]
     export = resolve_export(program, code)
+    metadata = export.metadata if export else None
+    notes += describe_untrained_predictions(metadata)
     if tp_group.ranks == 1:  # otherwise `build` has dropped the partitions of other ranks
-        notes += describe_unused_tensors(program, export.metadata if export else None)
+        notes += describe_unused_tensors(program, metadata)
     if is_on_cpu and not work.legacy_numerics:
         notes += describe_thread_limit(work.threads)
     if is_on_cpu and work.device != "cpu":

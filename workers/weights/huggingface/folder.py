@@ -120,7 +120,7 @@ def _build_model(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Js
 
 
 def _drop_remote_code(config: Json) -> Json:
-    """An export has no Python files, so `trust_remote_code` would fail to load the classes that `auto_map` names."""
+    """Let transformers use its own classes. A model from scratch lacks the files that `auto_map` names."""
     is_built_in = config.get("model_type") in BUILT_IN
     return {name: value for name, value in config.items() if not (is_built_in and name == "auto_map")}
 
