@@ -36,7 +36,7 @@ KINDS = {"gradient of": "gradient", "update of": "update", "logits of": "logit o
 KINDS |= {"exported": "exported MTP weight"}
 LAYOUTS: dict[str, tuple[int, Json]] = {
     "one rank": (1, {}),
-    "three replicas": (3, {}),
+    "three replicas with audits": (3, {"audit": 0.25}),
     "tensor, expert and pipeline parallelism": (4, {"layout": {"tensor": 2, "stages": 2}}),
     "ZeRO-3 with recomputation": (2, {"layout": {"weights": 2}, "recompute": "all"}),
 }
