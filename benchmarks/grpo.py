@@ -5,9 +5,9 @@ times, and the restart changes the layout. TRL's trainer gets the same fixed com
 
 Learning, time and memory use SmolLM2-135M-Instruct with LoRA on all projections, in fp32, and `examples/grpo`, whose
 reward is the share of digits. Each framework runs alone in one process with one thread, and measures its own held-out
-reward on 8 completions of each of 8 prompts. A timed step has 32 completions of up to 64 tokens, which are generated
-together, in micro-batches of 8. Time and memory are each compared with the better of TRL's runs with and without
-gradient checkpointing. Muster's memory includes the process of the reward functions.
+reward on 8 completions of each of 8 prompts. A timed step has 16 completions of up to 64 tokens, which are generated
+together, in micro-batches of 8. Both frameworks run without and with recomputation (TRL's
+`gradient_checkpointing`). Muster's memory includes the process of the reward functions.
 """
 
 import sys

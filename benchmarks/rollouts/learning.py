@@ -48,7 +48,7 @@ class Task:
 
 LEARNING = Task(steps=5, global_batch=16, micro_batch=8, max_tokens=12, evaluates=True)
 """With more steps, chance decides whether a run settles on "4 + 5 = 9" (a reward of 0.36) or finds "9" (1.0)."""
-SPEED = Task(steps=3, global_batch=32, micro_batch=8, max_tokens=64, evaluates=False)
+SPEED = Task(steps=3, global_batch=16, micro_batch=8, max_tokens=64, evaluates=False)
 
 
 @dataclass(frozen=True)
@@ -154,21 +154,17 @@ def compare_learning(report: Report, model: Path) -> None:
 
 
 def compare_speed(report: Report, model: Path) -> None:
-    """Compare the step time and the peak memory, each with TRL's better setting."""
+    """Compare the step time and the peak memory, without and with recomputation."""
     params = describe_params(model, SPEED) | {"learning_rate": 1e-5}  # so that the completions keep their length
-    peers = {"TRL": train_trl(params, SPEED, 0)}
-    ours = train_muster(params, SPEED, 0)
-    peers["TRL with gradient checkpointing"] = train_trl(params, SPEED, 0, gradient_checkpointing=True)
-    for name, run in peers.items():
-        seconds = median(ours.seconds), median(run.seconds)
-        report.row(f"step, s ({name})", *seconds, seconds[0] / seconds[1])
-        report.row(
-            f"peak RSS, GB ({name})", ours.peak_bytes / 1e9, run.peak_bytes / 1e9, ours.peak_bytes / run.peak_bytes
-        )
-    fastest = min(peers.values(), key=lambda run: median(run.seconds))
-    least = min(run.peak_bytes for run in peers.values())
-    report.compare("GRPO step of SmolLM2", "s", ours.seconds, {"TRL": fastest.seconds})
-    report.compare("GRPO peak memory of SmolLM2", "GB", ours.peak_bytes / 1e9, {"TRL": least / 1e9})
-    ratio = median(ours.seconds) / median(fastest.seconds)
-    report.goal("a step takes at most TRL's time", ratio, ratio <= 1)
-    report.goal("a step takes at most half of TRL's memory", ours.peak_bytes / least, ours.peak_bytes <= least / 2)
+    for label, recomputes in (("", False), (" with recomputation", True)):
+        theirs = train_trl(params, SPEED, 0, gradient_checkpointing=recomputes)
+        ours = train_muster(params, SPEED, 0, recompute="all" if recomputes else "none")
+        time_ratio = median(ours.seconds) / median(theirs.seconds)
+        memory_ratio = ours.peak_bytes / theirs.peak_bytes
+        gigabytes = ours.peak_bytes / 1e9, theirs.peak_bytes / 1e9
+        report.row(f"step{label}, s", median(ours.seconds), median(theirs.seconds), time_ratio)
+        report.row(f"peak RSS{label}, GB", *gigabytes, memory_ratio)
+        report.compare(f"GRPO step of SmolLM2{label}", "s", ours.seconds, {"TRL": theirs.seconds})
+        report.compare(f"GRPO peak memory of SmolLM2{label}", "GB", gigabytes[0], {"TRL": gigabytes[1]})
+        report.goal(f"a step{label} takes at most TRL's time", time_ratio, time_ratio <= 1)
+        report.goal(f"a step{label} takes at most half of TRL's memory", memory_ratio, memory_ratio <= 0.5)
