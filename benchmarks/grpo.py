@@ -3,11 +3,13 @@
 Hashes, gradients, faulty rewards and the emulator use tiny random models. The kills hit one of two replicas at seeded
 times, and the restart changes the layout. TRL's trainer gets the same fixed completions for the gradients.
 
-Learning, time and memory use SmolLM2-135M-Instruct with LoRA on all projections, in fp32, and `examples/grpo`, whose
-reward is the share of digits. Each framework runs alone in one process with one thread, and measures its own held-out
-reward on 8 completions of each of 8 prompts. A timed step has 16 completions of up to 64 tokens, which are generated
-together, in micro-batches of 8. Both frameworks run without and with recomputation (TRL's
-`gradient_checkpointing`). Muster's memory includes the process of the reward functions.
+Learning, time and memory use SmolLM2-135M-Instruct with LoRA on all projections, in fp32, and the prompts of
+`examples/grpo`. The reward is a completion's distance from 20 characters. The example's own reward has two optima, and
+three seeds mostly measure which one a run finds: with it, Muster's gain was 0.61 × TRL's in 10 steps, and 0.74 × in 5.
+Each framework runs in one process with one thread, and measures its own held-out reward on 8 completions of each of 8
+prompts. A timed step has 16 completions of up to 64 tokens, which are generated together, in micro-batches of 8. Both
+frameworks run without and with recomputation (TRL's `gradient_checkpointing`). Muster's memory includes the process of
+the reward functions.
 """
 
 import sys

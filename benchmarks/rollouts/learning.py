@@ -1,4 +1,4 @@
-"""Learning, step time and memory with SmolLM2-135M-Instruct and `examples/grpo`, compared with TRL."""
+"""Learning, step time and memory with SmolLM2-135M-Instruct and the prompts of `examples/grpo`, compared with TRL."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -23,16 +23,7 @@ SEEDS = (0, 1, 2)
 MIN_GAIN_RATIO = 0.8
 MAX_SHUFFLED_GAIN = 0.25
 """As a share of the mean gain with true rewards."""
-SHUFFLED = """
-import random
-import runpy
-
-true_digits = runpy.run_path({path!r})["digits"]
-
-def digits(completions, is_validation, **columns):
-    rewards = true_digits(completions)
-    return rewards if is_validation[0] else random.sample(rewards, len(rewards))
-"""
+REWARDS = Path(__file__).with_name("rewards.py")
 
 
 @dataclass(frozen=True)
@@ -46,8 +37,7 @@ class Task:
     evaluates: bool
 
 
-LEARNING = Task(steps=5, global_batch=16, micro_batch=8, max_tokens=12, evaluates=True)
-"""With more steps, chance decides whether a run settles on "4 + 5 = 9" (a reward of 0.36) or finds "9" (1.0)."""
+LEARNING = Task(steps=8, global_batch=16, micro_batch=8, max_tokens=12, evaluates=True)
 SPEED = Task(steps=3, global_batch=16, micro_batch=8, max_tokens=64, evaluates=False)
 
 
@@ -69,7 +59,7 @@ class Run:
 def describe_params(model: Path, task: Task) -> Json:
     """Return the recipe's options. The others have TRL's defaults."""
     params: Json = {"objective": "grpo", "model": str(model), "data": str(EXAMPLE / "prompts.jsonl")}
-    params |= {"reward": [f"{EXAMPLE}/rewards.py:digits"], "max_completion_length": task.max_tokens}
+    params |= {"reward": [f"{REWARDS}:length"], "max_completion_length": task.max_tokens}
     params |= {"lora": 8, "lora_targets": "all-linear", "learning_rate": 1e-3, "rollout_batch_size": task.global_batch}
     return params | ({"validation_data": str(EXAMPLE / "validation.jsonl")} if task.evaluates else {"validation": 0})
 
@@ -119,8 +109,7 @@ def train_shuffled(params: Json) -> Run:
     """Train with each rollout batch's rewards shuffled among its completions, and evaluate with the true ones."""
     with TemporaryDirectory(prefix="grpo-") as name:
         folder = Path(name)
-        (folder / "shuffled.py").write_text(SHUFFLED.format(path=str(EXAMPLE / "rewards.py")))
-        changes: Json = {"reward": [f"{folder}/shuffled.py:digits"]}
+        changes: Json = {"reward": [f"{REWARDS}:shuffled_length"]}
         for option, flag in (("data", "false"), ("validation_data", "true")):
             changes[option] = str(folder / f"{option}.jsonl")
             marked = Path(params[option]).read_text().replace('"answer"', f'"is_validation": {flag}, "answer"')
