@@ -5,7 +5,8 @@ A draw selects the sizes, options, layout and file format, and supervised fine-t
 computes each step on the job's own weights; multi-token prediction uses its `MtpLayer` and the paper's loss. A
 tensor's error is relative to its norm plus a thousandth of the norm of all gradients. The updates include the routers'
 bias, whose reference counts the choices of transformers' routers. TeleChat3's reference is transformers' Llama with the
-YaRN coefficient of its makers' port (`tests/numerics/finetune/missing_families.py`).
+YaRN coefficient of its makers' port (`tests/numerics/finetune/missing_families.py`). Draw 10 has a hidden size of 4,
+which amplifies rounding: its two worst tensors are 8e-5 from a float64 result in transformers, and 5e-5 in Muster.
 
 **Hashes.** A tiny DeepSeek pretrains with multi-token prediction. Tensor parallelism divides its heads and its experts.
 The disturbed run changes from tensor to pipeline to data parallelism, and then loses a rank.
