@@ -31,12 +31,12 @@ def lucky(completions, log_metric, **kwargs):
 def flaky(completions, completion_ids, trainer_state, fault_rate, marker, **kwargs):
     """Each of the first steps has one kind of fault, and any call may have a random one."""
     step = trainer_state.global_step if len(completions) == 4 else None
+    if step == 3:
+        kill_rank_once(marker[0])
     if step == 1 or draw() < fault_rate[0] / 3:
         time.sleep(600)
     if step == 2 or draw() < fault_rate[0]:
         os.kill(os.getpid(), signal.SIGKILL)
-    if step == 3:
-        kill_rank_once(marker[0])
     if trainer_state.global_step == 0 and any(ids[0] % 2 for ids in completion_ids):
         raise ValueError("an odd token")
     return [draw() for _ in completions]
@@ -99,6 +99,7 @@ def check_flaky_rewards(report: Report) -> None:
         outcome = run_flaky_job(service.client, Path(folder), STEPS, FAULT_RATE)
     job = outcome.job
     report.row(f"flaky rewards: missing rewards in {job['step']} steps", outcome.missing_rewards, "", "")
+    report.row("flaky rewards: faults", f"{job['faults']}: {', '.join(outcome.causes)}", "", "")
     # A failed audit would be a second fault, after the kill.
     has_passed_audits = job["faults"] == 1 and "DIVERGENCE" not in outcome.event_kinds
     report.goal(

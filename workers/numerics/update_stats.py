@@ -144,7 +144,8 @@ class GradientTable:
         """Return the norms that this rank sends, followed by its sums of digests."""
         sums = np.zeros(len(entries), np.uint64)
         np.add.at(sums, self._own_leaders, entries[:, DIGEST])
-        return np.concatenate((entries[self._sent, SQUARES], sums[self._sent_leaders])).tobytes()
+        words: Entries = np.concatenate((entries[self._sent, SQUARES], sums[self._sent_leaders]))
+        return words.tobytes()
 
     def assemble(self, shares: Sequence[bytes], checksums: Sequence[int]) -> Entries | None:
         """Return the entries of all gradients, or None if some rank's copy of one differs from the sender's.
