@@ -1,5 +1,6 @@
 """Training metrics match a NumPy implementation, and are bitwise identical in every layout."""
 
+import json
 import math
 from collections import defaultdict
 
@@ -8,6 +9,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
+from tests.numerics.forked import run_module
 from tests.numerics.runs import train
 from tests.programs.monitored.regression import TOKENS, TRAIN, VALIDATION, WEIGHTS
 from workers.common.local_spec import LocalFailed
@@ -98,6 +100,11 @@ def test_a_vocabulary_parallel_validation_loss_is_weighted_by_token(tmp_path):
     alone = train(MONITORED, 1, tmp_path / "one", **spec).result.evaluation
     assert alone == {"eval_loss": pytest.approx(expected)}
     assert train(MONITORED, 4, tmp_path / "many", layout={"tensor": 2, "stages": 2}, **spec).result.evaluation == alone
+
+
+def test_an_interrupted_micro_batch_adds_nothing_to_the_metrics_of_its_repetition(tmp_path):
+    output = run_module("tests.numerics.interrupted_step", folder=tmp_path)
+    assert json.loads(output.splitlines()[-1]) == {"calls": [1, 1]}
 
 
 @pytest.mark.endurance

@@ -138,12 +138,14 @@ class Step(PassRunner):
         load: Callable[[int, int], MicroBatch],
         poll: Callable[[], None],
     ) -> Computed:
+        earlier_metrics = dict(self._hooks.metrics)
         try:
             records = self._run_passes(step, micro_batches, sums, load, poll)
             self._time_accumulation(sums.finish)
         except BaseException:
             sums.release()
             self.executor.discard()
+            self._hooks.metrics = earlier_metrics  # the interrupted micro-batch will report its own again
             raise
         finally:
             self.clock.tp_all_reduce = self.tp_group.seconds
