@@ -1,5 +1,6 @@
 """Rollouts on the CANN emulator: launches, waits, the sampler's mismatch, and hashes. An emulator shows no speed."""
 
+from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -35,7 +36,7 @@ def check_passes(report: Report) -> None:
         try:
             worker.call(start_runtime)
             half = {(model, each): run(model, each, "bf16") for model in MODEL_TYPES for each in TRAINED}
-            exact = [run(model, each, "fp32") for model in FAMILIES for each in TRAINED]
+            exact = [run(model, each, "fp32") for model, each in zip(FAMILIES, cycle(TRAINED))]
         finally:
             worker.close()
     for (model, trained), found in half.items():

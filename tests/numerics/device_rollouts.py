@@ -48,8 +48,12 @@ def widen_model(folder):
         fields |= {name: value * factor for name, value in fields.items() if name.endswith(ending)}
     if "norm_topk_prob" in fields:  # as in the published models, which therefore have two more launches
         fields["norm_topk_prob"] = True
-    with safe_open(folder / "model.safetensors", "numpy") as file:
-        shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - it is no mapping
+    shapes = {}
+    for path in sorted(folder.glob("*.safetensors")):
+        with safe_open(path, "numpy") as file:
+            shapes |= {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
+        path.unlink()
+    (folder / "model.safetensors.index.json").unlink(missing_ok=True)
     for (name, shape), (pattern, (axis, factor)) in product(shapes.items(), WIDER_AXES.items()):
         if re.search(pattern, name):
             shape[axis] *= factor
