@@ -43,10 +43,10 @@ files = APIRouter(include_in_schema=False)
 
 
 @cache
-def _load_translations() -> dict[str, list[str]]:
+def _load_translations(pattern: str = "*.json") -> dict[str, list[str]]:
     """Merge the UI string catalogs in `words/`."""
     translations: dict[str, list[str]] = {}
-    for path in sorted((WEB / "words").glob("*.json")):
+    for path in sorted((WEB / "words").glob(pattern)):
         texts = json.loads(path.read_text(encoding="utf-8"))
         if duplicates := translations.keys() & texts.keys():
             raise ValueError(f"{path.name} redefines the keys {sorted(duplicates)}")
@@ -65,6 +65,9 @@ def render_page(request: Request, name: str, status: int = 200, **values: Any) -
         role = "operator" if caller.is_operator else "user"
     context = {"t": strings, "lang": LANGUAGES[language_index], "role": role, "caller": caller, "page": name, **values}
     context["root"] = get_root(request)
+    # Anyone can request the sign-in page, and its script needs only the common strings.
+    script_keys = _load_translations("common.json") if name == "login" else strings
+    context["script_strings"] = {key: strings[key] for key in script_keys}
     return templates.TemplateResponse(request, f"{name}.html", context, status, HEADERS)
 
 
