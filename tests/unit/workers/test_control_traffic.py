@@ -126,7 +126,8 @@ def test_a_non_finite_gradient_is_found_within_a_sum_of_digests(is_wrong):
     true = draw_stats(NAMES)
     all_stats = [select(true, names) for names in (NAMES[:6], NAMES[6:]) * 2]
     for stats in all_stats[:1] if is_wrong else all_stats[::2]:
-        stats.squares[NAMES[2]], stats.digests[NAMES[2]] = math.nan, NON_FINITE
+        stats.squares[NAMES[2]] = math.nan
+        stats.digests[NAMES[2]] = NON_FINITE
     results, sizes = agree(all_stats, Layout(stages=2))
     assert [*map(describe, results)] == [merge_by_name(all_stats)] * 4
     assert all(each.has_non_finite_gradient for each in results)
