@@ -295,6 +295,8 @@ class Step(PassRunner):
     def _update_buffers(self) -> None:
         """Apply the reduced buffers. On an NPU, their downloads share one wait for the device."""
         model = self.model
+        if not model.reduced_buffers:
+            return
         sums = [name for name in model.reduced_buffers if model.buffers[name] == "sum"]
         with model.transfer.exchanging(sums, model.reduced_buffers) as views:
             for name, value in model.reduced_buffers.items():

@@ -18,11 +18,11 @@ class TopChoices(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, top_k: int) -> None:
         super().__init__()
-        self.top_k = top_k
+        self.count = top_k
         self.select = SelectColumns()
 
     def construct(self, probabilities: Tensor) -> tuple[Tensor, Tensor]:
-        choices = find_highest(ops.stop_gradient(probabilities), self.top_k)
+        choices = find_highest(ops.stop_gradient(probabilities), self.count)
         return self.select(probabilities, choices), choices
 
 

@@ -11,6 +11,7 @@ from mindspore import Parameter, Tensor, mint, nn, ops
 
 from . import ascend
 from .decoder import Decoder, create_layer, create_tables
+from .operators import cast
 from .scope import Scope, create_replicated_linear
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class PredictionInput(nn.Cell):  # type: ignore[misc]
 
     def construct(self, embeddings: Tensor, hidden: Tensor) -> Tensor:
         # The residual stream keeps the type of the embeddings.
-        return ops.cast(self.eh_proj(self.cat((self.enorm(embeddings), self.hnorm(hidden)), 1)), embeddings.dtype)
+        return cast(self.eh_proj(self.cat((self.enorm(embeddings), self.hnorm(hidden)), 1)), embeddings.dtype)
 
 
 class PredictionLoss(nn.Cell):  # type: ignore[misc]
@@ -112,7 +113,7 @@ class PredictionTerm(nn.Cell):  # type: ignore[misc]
     def construct(self, losses: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
         total, count = (sum(each[1:], each[0]) for each in zip(*losses, strict=True))
         if self.training:
-            both = ops.concat((total.reshape(1), ops.cast(count, total.dtype).reshape(1)))
+            both = ops.concat((total.reshape(1), cast(count, total.dtype).reshape(1)))
             loss, labels = both.asnumpy().tolist()  # each download waits for the device
             if labels:
                 self.ctx.metric("mtp_loss", loss / labels, labels)

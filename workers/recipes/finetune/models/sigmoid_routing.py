@@ -19,6 +19,7 @@ from .scope import Scope
 
 EPS = 1e-20
 """Sigmoids, unlike the largest values of a softmax, can all be zero."""
+assign = ops.Assign()
 
 
 class SigmoidRouter(nn.Cell):  # type: ignore[misc]
@@ -60,7 +61,7 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
             self.bias.add_(ops.stop_gradient(ascend_routing.count_choices(choices, positions, count)))
         else:
             counts = np.bincount(choices.asnumpy()[mark_tokens(positions)].ravel(), minlength=count)
-            ops.assign(self.bias, self.bias + from_numpy(counts.astype(np.float32)))
+            assign(self.bias, self.bias + from_numpy(counts.astype(np.float32)))
 
 
 def normalize_rows(scores: Tensor) -> Tensor:

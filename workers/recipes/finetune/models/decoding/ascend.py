@@ -139,7 +139,7 @@ def _attend_with_gates(cell: Any, x: Tensor, cache: AscendCache, shared: Shared)
 
 
 def _choose_top(cell: Any, probabilities: Tensor) -> list[Tensor]:
-    return [each[:, : cell.top_k] for each in mint.sort(probabilities, dim=1, descending=True, stable=True)]
+    return [each[:, : cell.count] for each in mint.sort(probabilities, dim=1, descending=True, stable=True)]
 
 
 def _run_experts(cell: Any, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
