@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from workers.recipes.finetune.models.config import Config, LatentConfig, select_lora_targets
+from workers.recipes.finetune.models.config import Config, select_lora_targets
 from workers.recipes.finetune.settings import MLP, Params
 
 STATE_BYTES = 12
@@ -38,7 +38,7 @@ def estimate_checkpoint(config: Config, params: Params, parameters: int, executi
 def _list_projections(config: Config, index: int) -> Iterator[tuple[str, Shape]]:
     """Yield the name of each matrix in a layer, and its sizes in either order."""
     if config.latent:
-        yield from _describe_latent_attention(config, config.latent).items()
+        yield from config.latent.describe_projections(config.hidden_size, config.num_attention_heads).items()
     else:
         yield from ((name, (config.hidden_size, width)) for name, width in _describe_attention(config, index).items())
     yield from ((name, (config.hidden_size, width)) for name, width in _list_mlp_widths(config, index))
@@ -57,19 +57,6 @@ def _list_mlp_widths(config: Config, index: int) -> Iterator[tuple[str, int]]:
             yield "shared_expert_gate", 1
     factors = {"gate_up_proj": 2, "down_proj": 1} if config.fuses_gate_up else dict.fromkeys(MLP, 1)
     yield from ((name, factor * width) for width in widths for name, factor in factors.items())
-
-
-def _describe_latent_attention(config: Config, sizes: LatentConfig) -> dict[str, Shape]:
-    hidden = config.hidden_size
-    heads = config.num_attention_heads
-    shapes = {
-        "kv_a_proj_with_mqa": (hidden, sizes.key_value_rank + sizes.rotary_dim),
-        "kv_b_proj": (sizes.key_value_rank, heads * (sizes.plain_dim + sizes.value_dim)),
-        "o_proj": (hidden, heads * sizes.value_dim),
-    }
-    if sizes.query_rank is None:
-        return shapes | {"q_proj": (hidden, heads * sizes.key_dim)}
-    return shapes | {"q_a_proj": (hidden, sizes.query_rank), "q_b_proj": (sizes.query_rank, heads * sizes.key_dim)}
 
 
 def _describe_attention(config: Config, index: int) -> dict[str, int]:

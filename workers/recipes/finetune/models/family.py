@@ -272,5 +272,4 @@ def _check_lora_targets(config: Config, params: Params) -> None:
 def _list_attention_projections(config: Config) -> tuple[str, ...]:
     if not config.latent:
         return ATTENTION
-    queries = ("q_proj",) if config.latent.query_rank is None else ("q_a_proj", "q_b_proj")
-    return (*queries, "kv_a_proj_with_mqa", "kv_b_proj", "o_proj")
+    return tuple(config.latent.describe_projections(config.hidden_size, config.num_attention_heads))

@@ -41,12 +41,8 @@ def _count_attention(config: Config, window: int | None, length: int) -> tuple[i
 
 def _count_latent_attention(config: Config, sizes: LatentConfig, length: int) -> tuple[int, float]:
     """Count the heads without their padding."""
-    hidden = config.hidden_size
     heads = config.num_attention_heads
-    queries = heads * sizes.key_dim * (sizes.query_rank or hidden) + hidden * (sizes.query_rank or 0)
-    latent = hidden * (sizes.key_value_rank + sizes.rotary_dim)
-    expansion = sizes.key_value_rank * heads * (sizes.plain_dim + sizes.value_dim)
-    weights = queries + latent + expansion + heads * sizes.value_dim * hidden
+    weights = sum(rows * columns for rows, columns in sizes.describe_projections(config.hidden_size, heads).values())
     return weights, heads * (sizes.key_dim + sizes.value_dim) * length / 2
 
 

@@ -35,14 +35,14 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
         self.has_auxiliary_loss = config.loss_weight != 0
         self.scale = routing.scale
         self.is_ascend = scope.is_ascend
-        self.select = ascend_routing.BiasedChoices(config.top_k, routing) if scope.is_ascend else None
-        self.select_on_host = partial(select_in_groups, config.top_k, routing)
+        choice = config.top_k, routing
+        self.select = ascend_routing.BiasedChoices(*choice) if scope.is_ascend else partial(select_in_groups, *choice)
         self.to_float(float32)  # overrides mixed precision, as in transformers
 
     def construct(self, x: Tensor, positions: Tensor = None) -> tuple[Tensor, Tensor, Tensor]:
         logits = matmul_transposed(cast(x, float32), self.weight)
         scores = mint.sigmoid(logits) if self.is_ascend else ops.sigmoid(logits)
-        weights, choices = (self.select or self.select_on_host)(scores, self.bias)
+        weights, choices = self.select(scores, self.bias)
         if self.normalizes:
             weights = normalize_rows(weights)
         if positions is None:
