@@ -15,7 +15,8 @@ from workers.common.wire.protocol import Work
 
 def open_own_storage():
     gc.unfreeze()
-    return open_job_storage(next(each for each in gc.get_objects() if isinstance(each, Work)).storage)
+    work = next(each for each in gc.get_objects() if type(each) is Work)  # `isinstance` raises for a dead weak proxy
+    return open_job_storage(work.storage)
 
 
 ATTEMPTS = {
