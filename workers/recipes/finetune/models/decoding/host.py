@@ -11,6 +11,7 @@ import numpy as np
 
 from ..decoder import DecoderLayer, GatedAttention, PostNormLayer
 from ..delta_net import L2_EPS, Features, GatedDeltaNet, GatedOutput, Gates
+from ..latent_attention import HeadExpansion, LatentAttention
 from ..layers import MLP, HeadNorm, RMSNorm
 from ..linear import Linear, LoRA
 from ..long_context import ChunkedGate
@@ -116,6 +117,25 @@ def _attend_with_gates(cell: Any, x: Array, cache: Cache, shared: Shared) -> Arr
     return cell.o_proj(attend_to_cache(cell, queries, x, cache, shared) * _sigmoid(gates), shared)
 
 
+def _compute_latent_attention(cell: Any, x: Array, cache: Cache) -> Array:
+    queries = cell.q_a_layernorm(cell.q_a_proj(x)) if cell.has_query_latent else x
+    latent, rotary_key = np.split(cell.kv_a_proj(x), cell.widths[:1], 1)
+    return cell.heads(queries, cell.kv_a_layernorm(latent), rotary_key, cache)
+
+
+def _expand_heads(cell: Any, queries: Array, keys_and_values: Array, rotary_key: Array) -> tuple[Array, ...]:
+    plain = cell.query_widths[0]
+    queries = queries.reshape(len(queries), -1, sum(cell.query_widths))
+    tokens, heads, key_size = queries.shape
+    keys_and_values = keys_and_values.reshape(tokens, heads, -1)
+    expanded = np.zeros((3, tokens, heads, key_size + cell.key_padding), np.float32)
+    expanded[0, :, :, :key_size] = np.roll(queries, -plain, 2)
+    expanded[1, :, :, : key_size - plain] = rotary_key[:, None]
+    expanded[1, :, :, key_size - plain : key_size] = keys_and_values[:, :, :plain]
+    expanded[2, :, :, : cell.key_value_widths[1]] = keys_and_values[:, :, plain:]
+    return tuple(expanded.reshape(3, tokens, -1))
+
+
 def _compute_features(cell: Any, x: Array, cache: Cache, shared: Shared) -> Array:
     heads = _convolve(cell, cell.projection(x, shared), cache).reshape(-1, cell.size)
     heads = heads * _sigmoid(heads)
@@ -179,6 +199,8 @@ def create_forms(multiply: Multiply) -> Forms:
         GeGLU: lambda _, gate, up: gate * _sigmoid(gate * (gate * gate * GELU_B + GELU_A)) * up,
         ChunkedGate: lambda cell, gate, up: cell.glu(gate, up),
         GatedAttention: _attend_with_gates,
+        LatentAttention: _compute_latent_attention,
+        HeadExpansion: _expand_heads,
         GatedDeltaNet: _run_delta_net,
         Features: _compute_features,
         Gates: _compute_gates,
