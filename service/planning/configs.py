@@ -228,8 +228,7 @@ def _build_from_recipe(fields: Config, length: int, recipe: Family) -> Transform
     require_integer(PREDICTION_LAYERS, predictors, 0)
     fields = {**fields, "num_hidden_layers": model.layers}
     experts = None if fields.get("num_experts") == 0 else recipe.read_experts(fields)  # Qwen3-MoE is then dense
-    if experts and experts.layers:
-        layers = len(experts.layers) + predictors * (model.layers - 1 in experts.layers)
+    if experts and (layers := len(experts.layers) + predictors):
         has_gate = bool(experts.shared_width and not experts.routing)
         sizes = experts.count, experts.top_k, experts.width, experts.shared_width
         model = replace(model, experts=Experts(layers, *sizes, has_gate))

@@ -157,6 +157,14 @@ def test_prediction_layers_count_only_on_request(model_type):
     assert predicting.model.weights == deeper.model.weights + 2 * (2 * hidden + 3) * hidden
 
 
+def test_a_prediction_layer_has_experts_even_after_dense_layers():
+    config = {"model_type": "deepseek_v3", "num_hidden_layers": 3, "first_k_dense_replace": 3}
+    predicting = parse_config(config, {"num_nextn_predict_layers": 1}).model
+    deeper = parse_config(config, {"num_hidden_layers": 4}).model
+    assert predicting.experts == deeper.experts
+    assert deeper.experts.layers == 1
+
+
 def test_the_cache_of_a_rollout_batch_decides_whether_a_layout_fits(tmp_path):
     config = {"model_type": "qwen3", "num_hidden_layers": 36, "intermediate_size": 12288, "num_key_value_heads": 8}
 
