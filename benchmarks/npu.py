@@ -44,6 +44,7 @@ and padding. MindFormers' model cards report 31 to 34 % for other models, on har
 
 import sys
 from functools import partial
+from typing import Any
 
 from api.finetune.micro_batch import choose_micro_batch
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS
@@ -55,6 +56,7 @@ from benchmarks.emulated.elasticity import run_kills, run_rescales
 from benchmarks.emulated.estimate import ATTENTION_GRADIENT
 from benchmarks.emulated.host import report_host
 from benchmarks.emulated.layouts import (
+    FULL,
     SMALL_VOCABULARY,
     report_full_fine_tuning,
     report_layouts,
@@ -124,17 +126,14 @@ def report_chats(report: Report) -> None:
 
 
 def report_experts(report: Report) -> None:
-    """Measure the mixture of experts, and repeat its shallower run with fewer experts."""
+    """Measure the mixture of experts."""
     measured = measure(QWEN3_MOE, LENGTHS[-1])
     report_counts(report, QWEN3_MOE.name, measured)
-    depth = QWEN3_MOE.depths[0]
-    few = count_kernels(train(QWEN3_MOE.change(num_hidden_layers=depth, num_experts=FEW_EXPERTS), measured.length))
-    many = count_kernels(measured.runs[depth])
-    report.goal(f"128 experts launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
+    report_expert_growth(report, "128 experts", measured, "num_experts")
 
 
 def report_deepseek(report: Report) -> None:
-    """Measure latent attention with sigmoid routing, and repeat the shallower run with fewer experts."""
+    """Measure latent attention with sigmoid routing."""
     for model in MOONLIGHT, MOONLIGHT_IN_GROUPS:
         measured = measure(model, LENGTHS[-1])
         counts = report_counts(report, model.name, measured)
@@ -144,10 +143,24 @@ def report_deepseek(report: Report) -> None:
         fused = measured.count_per_layer(lambda run: run.micro_batch.kernels[ATTENTION_GRADIENT])
         goal = f"{model.name}: fused attention, and no kernel is compiled for each shape"
         report.goal(goal, f"{fused:g} per layer, {len(counts.compiled)} compiled", fused == 1 and not counts.compiled)
-    depth = model.depths[0]
-    few = count_kernels(train(model.change(num_hidden_layers=depth, n_routed_experts=FEW_EXPERTS), measured.length))
-    many = count_kernels(measured.runs[depth])
-    report.goal(f"64 experts in groups launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
+    report_expert_growth(report, "64 experts in groups", measured, "n_routed_experts")
+
+
+def report_trained_experts(report: Report) -> None:
+    """Count the kernels of a layer whose experts train, on one rank and with a small vocabulary."""
+    measured = measure(MOONLIGHT.change(vocab_size=SMALL_VOCABULARY), LENGTHS[-1], params=FULL)
+    kernels = measured.count_per_layer(count_kernels)
+    goal = f"{MOONLIGHT.name}, full: kernels per layer at most {MAX_DEEPSEEK_KERNELS}"
+    report.goal(goal, kernels, kernels <= MAX_DEEPSEEK_KERNELS)
+    report_expert_growth(report, "64 trained experts", measured, "n_routed_experts", params=FULL)
+
+
+def report_expert_growth(report: Report, name: str, measured: Measurement, field: str, **settings: Any) -> None:
+    """Repeat the shallower run with fewer experts, which `field` of config.json counts."""
+    run = measured.runs[min(measured.runs)]
+    few = count_kernels(train(run.model.change(**{field: FEW_EXPERTS}), measured.length, **settings))
+    many = count_kernels(run)
+    report.goal(f"{name} launch no more kernels than {FEW_EXPERTS}", f"{many} and {few}", many <= few)
 
 
 def report_linear_attention(report: Report) -> None:
@@ -195,6 +208,7 @@ SECTIONS = {
     "chats": report_chats,
     "experts": report_experts,
     "deepseek": report_deepseek,
+    "trained-experts": report_trained_experts,
     "linear-attention": report_linear_attention,
     "full": report_full_fine_tuning,
     "tensor": report_tensor_parallelism,
