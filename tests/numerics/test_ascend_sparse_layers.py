@@ -32,7 +32,7 @@ from workers.rank_hooks import RankHooks
 from workers.recipes.finetune.models import ascend_routing, read_config
 from workers.recipes.finetune.models.ascend_delta_rule import CHUNK_SIZE, BatchedDeltaRule
 from workers.recipes.finetune.models.delta_net import create_delta_net
-from workers.recipes.finetune.models.experts import MixtureOfExperts
+from workers.recipes.finetune.models.experts import MixtureOfExperts, mark_tokens
 from workers.recipes.finetune.models.scope import Scope
 from workers.recipes.finetune.settings import read_params
 
@@ -91,8 +91,8 @@ def run_layer(kind, compute, length, max_groups=grouped.MAX_FUSED_GROUPS, **para
         positions = Tensor(np.stack([tokens % (length - 2), tokens % 50 * (tokens < length - 3)]))
         x, gradient = draw_tensors([(2 * length, 12)] * 2)
         positions, x, gradient = (each.to(get_target()) for each in (positions, x, gradient))
-        if kind == "experts" and not is_cpu_target():
-            positions = ascend_routing.mark_tokens(positions)
+        if kind == "experts":
+            positions = mark_tokens(positions) if is_cpu_target() else ascend_routing.mark_tokens(positions)
 
         def compute_loss(x):
             outputs = layer(x.astype(COMPUTE_DTYPES[compute]), positions)

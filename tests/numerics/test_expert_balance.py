@@ -43,11 +43,11 @@ def create_penalty(hooks, layers, tokens, experts, top_k):
     """Return the penalty as a function of the routers' logits. Every other layer is dense."""
     config = ExpertsConfig(tuple(range(1, 2 * layers, 2)), experts, top_k, 1, True, COEFFICIENT)
     penalty = LayerPenalty(Context(0, {}, Path(), hooks), config, tokens, ops.unbind)
-    positions = Tensor(np.ones((1, tokens), np.int32))
+    is_token = Tensor(np.ones((tokens, 1), np.float32))
 
     def measure(logits):
         probabilities = softmax(logits)
-        return measure_load(select_top(top_k, probabilities)[1], probabilities, positions)
+        return measure_load(select_top(top_k, probabilities)[1], probabilities, is_token)
 
     return lambda logits: penalty(ops.stack([*map(measure, ops.unbind(logits))]))
 

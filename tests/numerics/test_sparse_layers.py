@@ -17,7 +17,7 @@ from workers.compute.device.arrays import LINK
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
 from workers.recipes.finetune.models.delta_net import RESET, DeltaRule
-from workers.recipes.finetune.models.experts import measure_load, round_rows, select_top, sort_choices
+from workers.recipes.finetune.models.experts import mark_tokens, measure_load, round_rows, select_top, sort_choices
 
 pytestmark = pytest.mark.slow
 
@@ -75,9 +75,8 @@ def test_every_local_choice_gets_a_row_in_one_of_few_shapes():
 
 def test_the_load_counts_packed_documents_but_no_padding():
     choices = np.array([[0], [0], [1], [0], [2], [2]], np.int32)
-    load = measure_load(
-        Tensor(choices), Tensor(np.eye(3, dtype=np.float32)[choices[:, 0]]), Tensor([[0, 1, 0, 1, 0, 0]])
-    )
+    is_token = mark_tokens(Tensor([[0, 1, 0, 1, 0, 0]]))
+    load = measure_load(Tensor(choices), Tensor(np.eye(3, dtype=np.float32)[choices[:, 0]]), is_token)
     assert load.tolist() == [[0.75, 0.25, 0]] * 2
 
 

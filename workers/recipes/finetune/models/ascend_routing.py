@@ -75,14 +75,14 @@ def count_numbers(numbers: Tensor, count: int) -> Tensor:
 
 
 def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
-    """See `measure_load` in experts.py. All layers share one result of `mark_tokens`."""
+    """See `measure_load` in experts.py."""
     shares = is_token / mint.clamp(is_token.sum(), min=1.0)
     is_chosen = count_numbers(choices, probabilities.shape[1])
     return mint.sum(mint.stack((is_chosen, probabilities)) * shares, 1)
 
 
 def mark_tokens(positions: Tensor) -> Tensor:
-    """Return a column with 1 for each token, and 0 for padding."""
+    """See `mark_tokens` in experts.py."""
     following = mint.nn.functional.pad(positions, (0, 1))[:, 1:]
     return cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
 

@@ -145,16 +145,18 @@ def select_lora_targets(config: Config, params: Params) -> Sequence[str]:
 
 def select_bias_update_rate(params: Params) -> float:
     """Return the step of a sigmoid router's bias. By default, only pretraining without LoRA changes it."""
-    if params.bias_update_rate is None:
-        return BIAS_UPDATE_RATE if params.is_pretraining and not params.uses_lora else 0.0
-    return params.bias_update_rate
+    return _select_for_pretraining(params, params.bias_update_rate, BIAS_UPDATE_RATE)
 
 
 def select_prediction_weight(params: Params) -> float:
     """Return the coefficient of multi-token prediction, which only pretraining without LoRA has."""
-    if params.mtp_loss_weight is None:
-        return MTP_LOSS_WEIGHT if params.is_pretraining and not params.uses_lora else 0.0
-    return params.mtp_loss_weight
+    return _select_for_pretraining(params, params.mtp_loss_weight, MTP_LOSS_WEIGHT)
+
+
+def _select_for_pretraining(params: Params, given: float | None, default: float) -> float:
+    if given is not None:
+        return given
+    return default if params.is_pretraining and not params.uses_lora else 0.0
 
 
 def list_windows(config: Mapping[str, Any], overrides: Mapping[str, Any], window: Window) -> tuple[int | None, ...]:

@@ -8,7 +8,7 @@ from mindspore import Parameter, Tensor, mint, nn, ops
 from ..settings import is_long_context
 from . import ascend, ascend_routing
 from .delta_net import create_delta_net
-from .experts import MixtureOfExperts
+from .experts import MixtureOfExperts, mark_tokens
 from .latent_attention import LatentAttention
 from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables, get_length
 from .linear import Shared
@@ -58,25 +58,25 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         if self.scales_embeddings:
             x = x * x.shape[1] ** 0.5
         masks = dict.fromkeys(self.windows, documents) if documents else self.create_masks(positions)
-        marks = None if loads is None else self.mark_tokens(positions)
+        is_token = None if loads is None else self.mark_tokens(positions)
         for index, layer in enumerate(self.layers):
             mask = positions if index in self.linear_layers else masks[self.windows[index]]
-            x = self.run_layer(layer, x, mask, marks, loads)
+            x = self.run_layer(layer, x, mask, is_token, loads)
         return self.norm(x)
 
-    def run_layer(self, layer: nn.Cell, x: Tensor, mask: Any, marks: Tensor, loads: list[Tensor] | None) -> Tensor:
+    def run_layer(self, layer: nn.Cell, x: Tensor, mask: Any, is_token: Tensor, loads: list[Tensor] | None) -> Tensor:
         """Return a layer's output, and append the load of its experts."""
         if loads is None or not isinstance(layer, SparseLayer):
             return layer(x, mask)
-        x, load = layer(x, mask, marks)
+        x, load = layer(x, mask, is_token)
         loads.append(load)
         return x
 
     def mark_tokens(self, positions: Tensor) -> Tensor:
-        """Return the positions from which the experts' load tells tokens from padding, or on Ascend the flags."""
+        """Return the flags of the tokens that count for the experts' load."""
         if not self.has_padding:
             positions = mint.ones_like(positions) if self.is_ascend else ops.ones_like(positions)
-        return ascend_routing.mark_tokens(positions) if self.is_ascend else positions
+        return ascend_routing.mark_tokens(positions) if self.is_ascend else mark_tokens(positions)
 
     def create_masks(self, positions: Tensor) -> dict[int | None, Any]:
         """Return the last argument of the attention for each window."""
@@ -128,12 +128,12 @@ class PostNormLayer(DecoderLayer):
 
 
 class SparseLayer(DecoderLayer):
-    """Has a mixture of experts as its MLP. With `positions`, it also returns their load."""
+    """Has a mixture of experts as its MLP. With `is_token`, it also returns their load."""
 
-    def construct(self, x: Tensor, mask: Tensor, positions: Tensor = None) -> Any:
+    def construct(self, x: Tensor, mask: Tensor, is_token: Tensor = None) -> Any:
         x = x + self.self_attn(self.input_layernorm(x), mask)
-        y, load = self.mlp(self.post_attention_layernorm(x), positions)
-        return x + y if positions is None else (x + y, load)
+        y, load = self.mlp(self.post_attention_layernorm(x), is_token)
+        return x + y if is_token is None else (x + y, load)
 
 
 class GatedAttention(Attention):

@@ -19,14 +19,14 @@ from .config import ExpertsConfig
 from .linear import Linear
 from .operators import broadcast, cast, softmax
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp
-from .sigmoid_routing import SigmoidRouter, mark_tokens
+from .sigmoid_routing import SigmoidRouter
 
 AXES = {"gate_proj": COLUMN_PARALLEL, "up_proj": COLUMN_PARALLEL, "down_proj": ROW_PARALLEL}
 Tensors = tuple[Tensor, ...]
 
 
 class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
-    """Returns the weighted sum of each token's experts, and their load if it gets the positions."""
+    """Returns the weighted sum of each token's experts, and their load if it gets a result of `mark_tokens`."""
 
     def __init__(self, scope: Scope, config: ExpertsConfig) -> None:
         super().__init__()
@@ -41,12 +41,12 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
         self.experts = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
         self.shared_expert = create_shared_expert(scope, config) if config.shared_width else None
 
-    def construct(self, x: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
-        weights, choices, probabilities = self.router(x, positions)
+    def construct(self, x: Tensor, is_token: Tensor) -> tuple[Tensor, Tensor]:
+        weights, choices, probabilities = self.router(x, is_token)
         y = self.experts(x, weights, choices)
         if self.shared_expert is not None:
             y = y + self.shared_expert(x)
-        return y, None if positions is None else self.measure_load(choices, probabilities, positions)
+        return y, None if is_token is None else self.measure_load(choices, probabilities, is_token)
 
 
 def create_router(scope: Scope, config: ExpertsConfig) -> nn.Cell:
@@ -67,7 +67,7 @@ class Router(nn.Cell):  # type: ignore[misc]
         self.select = select
         self.normalizes = normalizes
 
-    def construct(self, x: Tensor, positions: Tensor = None) -> Tensors:
+    def construct(self, x: Tensor, is_token: Tensor = None) -> Tensors:
         probabilities = softmax(cast(self.gate(x, ()), float32))
         weights, choices = self.select(probabilities)
         return weights / weights.sum(1, keepdims=True) if self.normalizes else weights, choices, probabilities
@@ -81,10 +81,19 @@ def select_top(top_k: int, probabilities: Tensor) -> Tensors:
     return ops.gather_elements(probabilities, 1, choices), choices
 
 
-def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
+def mark_tokens(positions: Tensor) -> Tensor:
+    """Return a column with 1 for each token, and 0 for padding, which has position 0 like the start of a document.
+
+    All devices give the layers this form, so that the conformance check can run an NPU's layer on the CPU.
+    """
+    following = ops.concat((positions[:, 1:], ops.zeros_like(positions[:, :1])), 1)
+    return cast(positions + following > 0, float32).reshape(-1, 1)
+
+
+def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
     """Return two rows: the fraction of the tokens that chose each expert, and its mean probability."""
-    is_token = mark_tokens(positions)
-    shares = is_token.reshape(-1, 1).astype(np.float32) / max(1, int(is_token.sum()))
+    flags = is_token.asnumpy()
+    shares = flags / max(1, np.count_nonzero(flags))
     fractions = np.bincount(choices.asnumpy().ravel(), shares.repeat(choices.shape[1]), probabilities.shape[1])
     return ops.stack((from_numpy(fractions.astype(np.float32)), scale_rows(probabilities, from_numpy(shares)).sum(0)))
 

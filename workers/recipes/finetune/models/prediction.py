@@ -48,13 +48,13 @@ class PredictingDecoder(Decoder):
         documents = self.find_documents(positions)
         hidden = [self.run_trunk(ids, positions, documents, loads)]
         mask = documents or self.create_masks(positions)[None]
-        marks = None if loads is None else self.mark_tokens(positions)
+        is_token = None if loads is None else self.mark_tokens(positions)
         for join, layer, norm in zip(
             self.prediction_inputs, self.prediction_layers, self.prediction_norms, strict=True
         ):
             ids = roll_left(ids, self.cat)
             x = join(self.embed_tokens(ids.reshape(-1)), hidden[-1])
-            hidden.append(norm(self.run_layer(layer, x, mask, marks, loads)))
+            hidden.append(norm(self.run_layer(layer, x, mask, is_token, loads)))
         return positions, *hidden
 
 

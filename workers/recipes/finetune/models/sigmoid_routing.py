@@ -39,41 +39,34 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
         self.select = ascend_routing.BiasedChoices(*choice) if scope.is_ascend else partial(select_in_groups, *choice)
         self.to_float(float32)  # overrides mixed precision, as in transformers
 
-    def construct(self, x: Tensor, positions: Tensor = None) -> tuple[Tensor, Tensor, Tensor]:
+    def construct(self, x: Tensor, is_token: Tensor = None) -> tuple[Tensor, Tensor, Tensor]:
         logits = matmul_transposed(cast(x, float32), self.weight)
         scores = mint.sigmoid(logits) if self.is_ascend else ops.sigmoid(logits)
         weights, choices = self.select(scores, self.bias)
         if self.normalizes:
             weights = normalize_rows(weights)
-        if positions is None:
+        if is_token is None:
             return weights * self.scale, choices, None
         if self.training and self.update_rate:
-            self.add_counts(choices, positions)
+            self.add_counts(choices, is_token)
         # Without that loss, only metrics read the probabilities, and their gradient would be zero.
         probabilities = normalize_rows(scores if self.has_auxiliary_loss else ops.stop_gradient(scores))
         return weights * self.scale, choices, probabilities
 
-    def add_counts(self, choices: Tensor, positions: Tensor) -> None:
+    def add_counts(self, choices: Tensor, is_token: Tensor) -> None:
         """Add the number of tokens that chose each expert to its bias."""
         count = len(self.bias)
         if self.is_ascend:
             # The startup trace tracks the flags, and MindSpore would then make the bias part of the tape.
-            self.bias.add_(ops.stop_gradient(ascend_routing.count_choices(choices, positions, count)))
+            self.bias.add_(ops.stop_gradient(ascend_routing.count_choices(choices, is_token, count)))
         else:
-            counts = np.bincount(choices.asnumpy()[mark_tokens(positions)].ravel(), minlength=count)
+            counts = np.bincount(choices.asnumpy()[is_token.asnumpy()[:, 0] > 0].ravel(), minlength=count)
             assign(self.bias, self.bias + from_numpy(counts.astype(np.float32)))
 
 
 def normalize_rows(scores: Tensor) -> Tensor:
     """Divide each row by its sum."""
     return scores / (scores.sum(1, keepdims=True) + EPS)
-
-
-def mark_tokens(positions: Tensor) -> Any:
-    """Return whether each token is not padding, as a vector."""
-    is_token = positions.asnumpy() > 0
-    is_token[:, :-1] |= is_token[:, 1:]  # padding has position 0, as does the start of a document
-    return is_token.ravel()
 
 
 def select_in_groups(top_k: int, routing: SigmoidRouting, scores: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
