@@ -18,6 +18,7 @@ from tests.numerics.forked import run_module
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.runs import train
 from tests.numerics.test_adapters import export_both
+from tests.numerics.test_averaging import export
 from tests.numerics.test_dpo import list_values
 from tests.numerics.test_export import open_checkpoint, slow
 from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
@@ -174,6 +175,20 @@ def test_a_changing_bias_and_multi_token_prediction_keep_the_hash(tmp_path):
     job = deepseek.describe_job(tmp_path, execution="eager")
     single = train(PROGRAM, 1, tmp_path / "single", **job).result.weights_sha256
     assert train_with_disruptions(tmp_path / "disrupted", job) == single
+
+
+@LOCAL
+def test_a_rollback_restores_the_bias(tmp_path):
+    limits = {"window": 3, "gradient_factor": 1.01, "rollback_steps": 2}  # ordinary steps become spikes
+    job = deepseek.describe_job(tmp_path, execution="eager", steps=10, shards=1, checkpoint={"keep_every": 1})
+    train(PROGRAM, 1, tmp_path, **job, on_anomaly="rollback", anomaly=limits)
+    bad, restored = open_checkpoint(tmp_path)[1].manifest["head"]["history"]["dropped"][0]
+    biases = {step: read_biases(tmp_path, step) for step in (restored, bad - 1, bad)}
+    assert biases[bad] == biases[restored] != biases[bad - 1]
+
+
+def read_biases(folder, step):
+    return {name: value.tolist() for name, value in export(folder, step).items() if name.endswith("e_score_correction_bias")}
 
 
 @pytest.mark.endurance
