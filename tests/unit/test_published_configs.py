@@ -72,7 +72,7 @@ CONFIGS = {
         LATENT | FLASH | {"topk_method": "noaux_tc", "rope_scaling": None},
     ),
     "TeleChat3-36B": describe(
-        "telechat3", "TeleChat3", (131072, 6144, 24576, 64, 48, 8, 32768, 1e6), (), {"rope_scaling": TELECHAT_ROPE}
+        "telechat3", "Telechat3", (131072, 6144, 24576, 64, 48, 8, 32768, 1e6), (), {"rope_scaling": TELECHAT_ROPE}
     ),
 }
 
@@ -96,6 +96,12 @@ def test_a_published_config_is_accepted(name, expert_layers, rotary_dim, scale):
     config = read_config(name, lora=8)
     assert len(config.experts.layers if config.experts else ()) == expert_layers
     assert (config.rotary_dim, config.attention_scale) == (rotary_dim, pytest.approx(scale))
+
+
+def test_telechat3_has_the_class_of_its_own_code_or_of_its_ports():
+    read_config("TeleChat3-36B", {"architectures": ["TeleChat3ForCausalLM"]})
+    with pytest.raises(ValueError, match=r"config\.json: architectures"):
+        read_config("TeleChat3-36B", {"architectures": ["Telechat3ForSequenceClassification"]})
 
 
 def test_telechat3_has_its_own_attention_factor():

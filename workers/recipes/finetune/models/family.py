@@ -186,11 +186,17 @@ class Family:
         model_class = str(code.get("AutoModelForCausalLM")) if isinstance(code, Mapping) else ""
         is_published = self.has_published_code and model_class.lower().endswith(f".{self.architecture.lower()}")
         require_choice("config.json: auto_map", None if is_published else code, [None])
-        own = {self.activation_field: self.activation, "architectures": [self.architecture]}
+        own = {self.activation_field: self.activation, "architectures": [self._spell_architecture(config)]}
         for name, supported in {**FIXED, **self.fixed, **own}.items():
             require_choice(f"config.json: {name}", config.get(name, supported), [supported])
         for name in SIZES:
             require_integer(f"config.json: {name}", config.get(name))
+
+    def _spell_architecture(self, config: Mapping[str, Any]) -> str:
+        """Return the class as config.json spells it. TeleChat3's own code and its ports capitalize it differently."""
+        given = config.get("architectures")
+        name = str(given[0]) if isinstance(given, list) and given else ""
+        return name if self.has_published_code and name.lower() == self.architecture.lower() else self.architecture
 
     def _list_biased(self, config: Mapping[str, Any]) -> tuple[str, ...]:
         groups = (self.attention_bias, ATTENTION), (self.qkv_bias, ATTENTION[:3]), (self.mlp_bias, MLP)
