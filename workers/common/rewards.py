@@ -1,5 +1,6 @@
 """The arguments and results of reward functions. The light client also uses them, so they need no library."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ class RewardRequest:
     """The number of completed steps."""
     steps_total: int
     epoch: float = 0.0
+    open_groups: Collection[int] = ()
+    """The groups whose prompt ends with `<think>`."""
 
 
 @dataclass(frozen=True, slots=True)

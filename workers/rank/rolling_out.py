@@ -160,6 +160,7 @@ class RolloutHook(Hook):
             step=rank_state.state.step,
             steps_total=sampling.steps_total(*rank_state.work.duration),  # a replay ends earlier than its job
             epoch=rank_state.state.step / sampling.steps_per_epoch,
+            open_groups={index for index, each in enumerate(groups) if rollouts.text.opens_reasoning(each.ids)},
         )
         with rank_state.page.within(Activity.ROLLOUT):  # the functions have a timeout of their own
             return rank_state.rewards.score(request, self._poll)

@@ -30,8 +30,12 @@ from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 8
+CACHE_VERSION = 9
 """Increment when the same input would give different cache files."""
+KEPT_TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
+"""Reward functions need these, also if they are special tokens, as in TeleChat3."""
+PROMPT_END_TOKENS = 16
+"""Enough for `<think>` and some whitespace, even with a token for each character."""
 RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
 """The options that decide which records and fields are read."""
 TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "prompts", "mask_empty_think")
@@ -156,12 +160,16 @@ class PromptData:
     @cached_property
     def _vocabulary(self) -> tuple[Tokenizer, set[int]]:
         tokenizer = Tokenizer(self.folder)
-        return tokenizer, tokenizer.list_special_ids()
+        return tokenizer, tokenizer.list_special_ids().difference(map(tokenizer.find_id, KEPT_TAGS))
 
     def decode(self, tokens: Array) -> str:
-        """Return a completion's text, without special tokens and without ids that the tokenizer lacks."""
+        """Return a completion's text, without ids that the tokenizer lacks, or special tokens other than KEPT_TAGS."""
         tokenizer, special = self._vocabulary
         return tokenizer.decode([token for token in tokens.tolist() if token not in special])
+
+    def opens_reasoning(self, prompt: Array) -> bool:
+        """Return whether a prompt ends with `<think>`, which its completions then lack."""
+        return self.decode(prompt[-PROMPT_END_TOKENS:]).rstrip().endswith("<think>")
 
 
 @dataclass(frozen=True, slots=True)

@@ -260,7 +260,12 @@ def test_exact_compares_the_final_answers():
 
 def test_format_needs_one_leading_think_block():
     texts = ["<think>\na\n</think>\nb", "<think>a", "a<think></think>", "<think><think></think>", "b"]
-    assert built_in.score_format([[{"content": each}] for each in texts]) == [1, 0, 0, 0, 0]
+    assert built_in.score_format([[{"content": each}] for each in texts], [False] * 5) == [1, 0, 0, 0, 0]
+
+
+def test_format_counts_the_think_tag_with_which_a_prompt_ends(start):
+    opened = replace(request(*["a</think>b", "<think>a</think>b"] * 2), open_groups={1})
+    assert start("format", file=None).score(opened, lambda: None).rewards == [[0], [1], [1], [0]]
 
 
 def test_math_compares_values(start):

@@ -24,9 +24,9 @@ def score_math(completions: list[Any], answers: list[Any], **_: Any) -> list[flo
     return _grade(completions, answers, _compare_formulas)
 
 
-def score_format(completions: list[Any], **_: Any) -> list[float]:
-    """Give 1 if a completion begins with its only `<think>`, and closes it."""
-    texts = map(_get_text, completions)
+def score_format(completions: list[Any], are_open: list[bool], **_: Any) -> list[float]:
+    """Give 1 if a completion begins with its only `<think>`, or its prompt ends with that, and it closes it."""
+    texts = ("<think>" * is_open + _get_text(each) for each, is_open in zip(completions, are_open, strict=True))
     return [float(text.rfind("<think>") == 0 and "</think>" in text) for text in texts]
 
 

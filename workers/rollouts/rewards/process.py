@@ -220,7 +220,9 @@ class RewardProcess:
     ) -> None:
         source = self._sources[index]
         arguments = build_arguments(request, part)
-        if source.file is None and source.function != "format":
+        if source.file is None and source.function == "format":
+            arguments["are_open"] = [group in request.open_groups for group in _list_groups(request, part)]
+        elif source.file is None:
             arguments["answers"] = find_answers(source, arguments)
         seed = derive_seed(self._seed, source.label, request.step, request.prompts, request.token_ids, part)
         state = {"global_step": request.step, "max_steps": request.steps_total, "epoch": request.epoch}
@@ -266,7 +268,7 @@ def locate_function(source: RewardSource) -> tuple[Path, str]:
 
 def build_arguments(request: RewardRequest, part: range) -> dict[str, list[Any]]:
     """Return the keyword arguments that have a value for each completion. A record that lacks a column gives None."""
-    groups = [row * len(request.prompts) // len(request.texts) for row in part]
+    groups = _list_groups(request, part)
     names = dict.fromkeys(name for each in request.columns for name in each)
     arguments = {name: [request.columns[group].get(name) for group in groups] for name in names}
     prompts = [request.prompts[group] for group in groups]
@@ -276,6 +278,10 @@ def build_arguments(request: RewardRequest, part: range) -> dict[str, list[Any]]
     ]
     token_ids = request.token_ids[part.start : part.stop]
     return arguments | {"prompts": prompts, "completions": completions, "completion_ids": token_ids}
+
+
+def _list_groups(request: RewardRequest, part: range) -> list[int]:
+    return [row * len(request.prompts) // len(request.texts) for row in part]
 
 
 def find_answers(source: RewardSource, arguments: Mapping[str, list[Any]]) -> list[Any]:
