@@ -188,7 +188,9 @@ def test_a_rollback_restores_the_bias(tmp_path):
 
 
 def read_biases(folder, step):
-    return {name: value.tolist() for name, value in export(folder, step).items() if name.endswith("e_score_correction_bias")}
+    return {
+        name: value.tolist() for name, value in export(folder, step).items() if name.endswith("e_score_correction_bias")
+    }
 
 
 @pytest.mark.endurance

@@ -64,7 +64,7 @@ class ChatRenderer:
         stops = [token for token in added_tokens if token.strip() and token in tail]
         stop = min(stops, key=lambda token: (tail.index(token), -len(token)), default=self._match_stop(contexts[1]))
         if not stop:
-            raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))
+            raise ProgramError(_explain_missing_stop(tail, contexts[1], added_tokens))
         self._closing = tail[: tail.index(stop) + len(stop)] if stops else ""
         self.stop_text = stop
         self.stop_token = added_tokens[stop]
@@ -202,6 +202,15 @@ class ChatRenderer:
         return next((context.removesuffix(text) for text in self._openings if context.endswith(text)), context)
 
 
+def _explain_missing_stop(tail: str, following: str, added_tokens: Mapping[str, int]) -> Reason:
+    """`tail` is the text after the last answer, and `following` that after an earlier one."""
+    roles = [token for token in added_tokens if token.strip() and following.startswith(token)]
+    if tail or not roles:
+        return Reason.of("text_template_stop", value=ascii(tail[:40]))
+    role = max(roles, key=len)
+    return Reason.of("text_template_role_stop", token=role, id=added_tokens[role])
+
+
 def list_omitted_reasoning(conversation: Conversation, text: str) -> list[bool]:
     """Return, for each answer, whether it is trained on although the template removed its reasoning."""
     answers = zip(_list_answers(conversation), conversation.trained, strict=True)
@@ -212,6 +221,18 @@ def subtract_empty_think_blocks(text: str, spans: list[Span]) -> list[Span]:
     """Return what remains of the spans. A block may begin before its span, if the generation prompt opens it."""
     blocks = [match.span() for match in EMPTY_THINK_BLOCK.finditer(text)]
     return [piece for span in spans for piece in _subtract(span, blocks)]
+
+
+def subtract_unopened_think_blocks(text: str, spans: list[Span]) -> list[Span]:
+    """Remove the `</think>` with which GLM-4.7 starts an answer without reasoning."""
+    # A span starts after the "<" that this tag shares with a generation prompt's `<think>`.
+    matches = (THINK_END.match(text, start - 1, end) or THINK_END.match(text, start, end) for start, end in spans)
+    blocks = [match.span() for match in matches if match and not _is_in_reasoning(text, match.start())]
+    return [piece for span in spans for piece in _subtract(span, blocks)]
+
+
+def _is_in_reasoning(text: str, position: int) -> bool:
+    return text.rfind("<think>", 0, position) > text.rfind("</think>", 0, position)
 
 
 def _subtract(span: Span, ranges: list[Span]) -> list[Span]:

@@ -25,6 +25,7 @@ from workers.text.chat import (
     Rendering,
     list_omitted_reasoning,
     subtract_empty_think_blocks,
+    subtract_unopened_think_blocks,
 )
 from workers.text.columns import INDEX, ColumnMap
 from workers.text.copied_answers import CopiedAnswers, describe_copies, ends_with_copy
@@ -233,8 +234,8 @@ class DocumentEncoder(ExitStack):
                 raise ProgramError(Reason.of("text_no_samples", why=why))
             self.summary.held_out = self.summary.documents - before if is_validation else 0
         # Earlier releases skipped the records whose tool calls the template could not render.
-        serializes_arguments = any(sandbox.has_serialized_arguments for sandbox in self._sandboxes)
-        self.summary.is_corrected_since_0_4 |= self._options.skip_bad_records and serializes_arguments
+        converts_calls = any(sandbox.has_converted_calls for sandbox in self._sandboxes)
+        self.summary.is_corrected_since_0_4 |= self._options.skip_bad_records and converts_calls
         self.summary.absent_columns = self._columns.list_absent(is_complete=self.is_complete)
 
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
@@ -271,6 +272,8 @@ class DocumentEncoder(ExitStack):
                 self._check_ids(record, unmask(tokens))
         if not self.summary.count_document(record, sequences, length):
             return None
+        if self._options.pairs and np.array_equal(*sequences):
+            self.summary.warn("text_pair_equal", record)
         kept = [tokens[: length + 1] for tokens in sequences]
         return join_pair(*kept) if self._options.pairs else kept[0]
 
@@ -380,6 +383,9 @@ class DocumentEncoder(ExitStack):
             spans = [*spans, (limit - 1, limit)]  # stands for the skipped answers, so that they count as truncated
         if self._options.mask_empty_think:
             spans = subtract_empty_think_blocks(text, spans)
+            unopened = subtract_unopened_think_blocks(text, spans)
+            record.is_corrected_since_0_4 |= unopened != spans
+            spans = unopened
         return len(text), map(self.tokenizer.encode_chat, [text[:limit]], [spans])
 
     def _check_rendering(self, record: Record, conversation: Conversation, rendering: Rendering, prefill: str) -> None:

@@ -70,8 +70,6 @@ def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
     awaits_answer = prompt and prompt[-1]["role"] != "assistant"
     if not awaits_answer or not are_answers:
         raise ProgramError(Reason.of("text_pair_turns", where=record.location))
-    if answers[0] == answers[1]:
-        record.warnings.append("text_pair_equal")
     return [build_conversation(record, mask_answers(prompt) + each) for each in answers]
 
 

@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
+from workers.text.schemas import Message
 
 MAX_CPU_SECONDS = 10
 MAX_MEMORY_BYTES = 1 << 30
@@ -31,7 +32,9 @@ class TemplateSandbox:
     def __init__(self, source: str, variables: Mapping[str, Any]) -> None:
         import_library("jinja2")
         self.source = source
-        self.has_serialized_arguments = False
+        self.has_converted_calls = False
+        self._has_observations = "observation" in source and "metadata" in source and "tool_calls" not in source
+        """Whether the template has GLM-4-0414's own form of tool calls and their results."""
         self._process = subprocess.Popen(
             [sys.executable, "-P", Path(__file__).with_name("render_process.py")],
             stdin=subprocess.PIPE,
@@ -43,10 +46,14 @@ class TemplateSandbox:
 
     def render(self, *calls: Mapping[str, Any]) -> list[str]:
         """Render the template once for each set of variables. Raise ProgramError if it fails or exceeds a limit."""
+        if self._has_observations:
+            converted = tuple(_convert_messages(call, _convert_to_observations) for call in calls)
+            self.has_converted_calls |= converted != calls
+            calls = converted
         reply = self._request(calls)
         if EXPECTS_TEXT in reply.get("error", ""):
-            reply = self._request([{**call, "messages": list(map(_serialize, call["messages"]))} for call in calls])
-            self.has_serialized_arguments |= "texts" in reply
+            reply = self._request([_convert_messages(call, _serialize) for call in calls])
+            self.has_converted_calls |= "texts" in reply
         if "error" in reply:
             why = reply["error"][:300].encode(errors="replace").decode()
             raise ProgramError(Reason.of("text_template_failed", why=why))
@@ -78,10 +85,25 @@ class TemplateSandbox:
             self._process.stdin.flush()
 
 
-def _serialize(message: dict[str, Any]) -> dict[str, Any]:
+def _convert_messages(call: Mapping[str, Any], convert: Callable[[Message], list[Message]]) -> Mapping[str, Any]:
+    return {**call, "messages": [each for message in call["messages"] for each in convert(message)]}
+
+
+def _convert_to_observations(message: Message) -> list[Message]:
+    """Give a tool's result the role `observation`, and each call a message with its name as the `metadata`."""
+    if message["role"] == "tool":
+        return [message | {"role": "observation"}]
+    if not message.get("tool_calls"):
+        return [message]
+    functions = (call["function"] for call in _serialize(message)[0]["tool_calls"])
+    calls = [{"role": "assistant", "metadata": each["name"], "content": each["arguments"]} for each in functions]
+    return [message, *calls] if message["content"] else calls
+
+
+def _serialize(message: Message) -> list[Message]:
     """Return a message with the arguments of its tool calls as JSON text."""
     calls = []
     for call in message.get("tool_calls", ()):
         arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
         calls.append(call | {"function": call["function"] | {"arguments": arguments}})
-    return message | {"tool_calls": calls} if calls else message
+    return [message | {"tool_calls": calls} if calls else message]

@@ -394,6 +394,7 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
     if speaker not in ROLES:
         raise record.reject(f"{field}.{role_key}", item[role_key], "system | user | assistant | tool")
     key = _select_content_key(item, role_key)
+    item = _convert_named_call(record, item, key)
     message: Message = {"role": ROLES[speaker]}
     content = item.get(key)
     calls_key = key if speaker in CALL_ROLES else find_field(item, ("tool_calls", "function_call"))
@@ -416,6 +417,20 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
     if len(item) > 2:
         _note_unread_synonyms(record, field, item)
     return message
+
+
+def _convert_named_call(record: Record, item: Message, key: str) -> Message:
+    """Give `tool_calls` to a message of GLM-4-0414, whose `metadata` is a tool's name and whose content is JSON."""
+    name = item.get("metadata")
+    has_calls = find_field(item, ("tool_calls", "function_call"))
+    if not isinstance(name, str) or has_calls or get_speaker(item) != "assistant":
+        return item
+    is_tool = any(tool["function"]["name"] == name for tool in _parse_tools(record) or ())
+    if not is_tool or not isinstance(deserialize(item.get(key)), dict):
+        return item
+    record.is_corrected_since_0_4 = True
+    others = {field: value for field, value in item.items() if field != "metadata"}
+    return others | {key: "", "tool_calls": [{"name": name, "arguments": item[key]}]}
 
 
 def _note_unread_synonyms(record: Record, field: str, item: Message) -> None:

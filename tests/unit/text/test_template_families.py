@@ -2,11 +2,12 @@
 
 import json
 
+import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
 from benchmarks.peers import torch_run
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from tests.unit.text.conftest import GENERATION_PROMPT, TEMPLATE, chat, write_records
 from tests.unit.text.test_chat import TOOL_TURNS, render, set_template
 from workers.common.errors import ProgramError
@@ -22,6 +23,12 @@ ROLE_TOKENS = (
     "{{ '<bot><think>' if add_generation_prompt }}"
 )
 """Like GLM-4.7's, it writes nothing after an answer, and its generation prompt opens the reasoning."""
+OBSERVATIONS = (
+    "{{ tools[0].function.name if tools }}{% for m in messages %}"
+    "{{ {'user': '<user>', 'observation': '<tool>', 'assistant': '<bot>'}[m.role] ~ m.metadata ~ '\\n' ~ m.content }}"
+    "{% endfor %}{{ '<bot>' if add_generation_prompt }}"
+)
+"""Like GLM-4-0414's, it knows neither `tool_calls` nor the role `tool`."""
 TEXT_ARGUMENTS = (
     TEMPLATE.replace(
         "{{ m.content }}",
@@ -73,8 +80,45 @@ def test_a_role_token_ends_an_answer_only_if_it_stops_generation(glm):
     path = write_records(glm.parent, chat("a", "b"))
     assert load_dataset([path], glm, TextOptions(256)).counts.trained_tokens == 3
     (glm / "generation_config.json").unlink()  # the cached tokens no longer apply
-    with pytest.raises(ProgramError, match=pattern("text_template_stop")):
+    with pytest.raises(ProgramError, match=pattern("text_template_role_stop", token="<user>")):
         load_dataset([path], glm, TextOptions(256))
+
+
+@pytest.mark.parametrize(("record", "expected"), [(chat("a", "b"), "b<user>"), (REASONED, "r</think>b<user>")])
+def test_a_think_block_that_was_never_opened_is_empty(glm, record, expected):
+    spans = preview([write_records(glm.parent, record)], glm, TextOptions(256, mask_empty_think=True)).spans
+    assert [text for text, is_trained in spans if is_trained] == [expected]
+
+
+def test_a_pair_that_differs_only_in_omitted_reasoning_is_reported(model):
+    set_template(model, TEMPLATE.replace("m.content", "m.content.split('</think>')[-1]") + GENERATION_PROMPT)
+    path = write_records(model.parent, {"prompt": "a", "chosen": "<think>b</think>c", "rejected": "<think>d</think>c"})
+    notes = load_dataset([path], model, TextOptions(64, pack=False, pairs=True)).notes
+    assert has_code("\n".join(notes), "text_pair_equal", count=1)
+
+
+@pytest.mark.parametrize(("template", "is_open"), [(ROLE_TOKENS, True), (OBSERVATIONS, False)])
+def test_rewards_see_special_think_tags_and_whether_the_prompt_has_one(glm, template, is_open):
+    set_template(glm, template)
+    data = load_dataset([write_records(glm.parent, chat("a"))], glm, TextOptions(64, pack=False, prompts=True))
+    completion = [*map(Tokenizer.from_file(str(glm / "tokenizer.json")).token_to_id, ["b", "</think>", "c", "<user>"])]
+    assert (data.decode(np.array(completion)), data.opens_reasoning(data.train[0].ids)) == ("b</think>c", is_open)
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (TOOL_TURNS[1], 'f\n{"q": "<é>"}'),
+        (TOOL_TURNS[1] | {"content": "b"}, '\nb<bot>f\n{"q": "<é>"}'),
+        ({"role": "assistant", "metadata": "f", "content": '{"q": 1}'}, 'f\n{"q": 1}'),
+        ({"role": "assistant", "metadata": "not a tool", "content": '{"q": 1}'}, '\n{"q": 1}'),
+    ],
+)
+def test_tool_calls_take_the_form_of_glm_4_0414(glm, answer, expected):
+    set_template(glm, OBSERVATIONS)
+    messages = [*chat("a")["messages"], answer, {"role": "observation", "content": "7"}]
+    record = {"tools": [{"name": "f"}], "messages": messages}
+    assert render(glm, record) == f"f<user>\na<bot>«{expected}<tool>»\n7"
 
 
 def test_a_template_that_concatenates_arguments_gets_json_text(ctx, model):
