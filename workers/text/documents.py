@@ -272,7 +272,7 @@ class DocumentEncoder(ExitStack):
                 self._check_ids(record, unmask(tokens))
         if not self.summary.count_document(record, sequences, length):
             return None
-        if self._options.pairs and np.array_equal(*sequences):
+        if self._options.pairs and np.array_equal(sequences[0], sequences[1]):
             self.summary.warn("text_pair_equal", record)
         kept = [tokens[: length + 1] for tokens in sequences]
         return join_pair(*kept) if self._options.pairs else kept[0]
