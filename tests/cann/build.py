@@ -15,6 +15,7 @@ from tests.cann.declarations import load_kernels
 
 SOURCE = Path(__file__).resolve().parents[2]
 OUTPUT = SOURCE / ".tools/cann"
+RUNTIME = Path(__file__).with_name("runtime")
 LIBRARY = "libascendcl.so"
 ALIASES = (
     *("acl_op_compiler", "acl_tdt_channel", "ascend_hal", "c_sec", "ge_runner", "graph", "hccl", "msprofiler"),
@@ -65,10 +66,11 @@ def build():
     folder.mkdir(parents=True, exist_ok=True)
     with (OUTPUT / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        runtime, is_runtime_new = _compile("runtime.cpp", _join_runtime(), ["g++", *RUNTIME_FLAGS])
+        runtime, is_runtime_new = _compile("runtime.cpp", _join_runtime(), ["g++", f"-I{RUNTIME}", *RUNTIME_FLAGS])
         entries, are_entries_new = _compile("entries.c", _write_entries(runtime), ["gcc", "-O0"])
         if is_runtime_new or are_entries_new or not (folder / LIBRARY).exists():
-            (folder / LIBRARY).unlink(missing_ok=True)  # running processes keep the old file
+            # Running processes keep the old file. One that is starting may load both, and fail with "no device is set".
+            (folder / LIBRARY).unlink(missing_ok=True)
             subprocess.run(["g++", "-shared", "-o", folder / LIBRARY, runtime, entries], check=True)
         for alias in (folder / f"lib{name}.so" for name in ALIASES):
             if not alias.is_symlink():
@@ -90,9 +92,9 @@ def _compile(name, text, command):
 
 def _join_runtime():
     """Return one translation unit, so that the standard headers are parsed once."""
-    files = sorted(Path(__file__).with_name("runtime").iterdir())
+    files = sorted(RUNTIME.iterdir())
     digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
-    return f"// {digest}\n" + "".join(f'#include "{file}"\n' for file in files if file.suffix == ".cpp")
+    return f"// {digest}\n" + "".join(f'#include "{file.name}"\n' for file in files if file.suffix == ".cpp")
 
 
 def _write_entries(runtime):
