@@ -233,8 +233,9 @@ def find_goal(results: dict[str, Json], benchmark: str, words: str) -> str:
 
 
 def render_columns(result: Json, *columns: str) -> str:
-    """Render some columns of a result's table."""
-    return render_table(columns, ([row[result["columns"].index(name)] for name in columns] for row in result["rows"]))
+    """Render some columns of a result's table, with the rows of earlier runs first."""
+    rows = (dict(zip(run["columns"], row, strict=True)) for run in reversed(list_runs(result)) for row in run["rows"])
+    return render_table(columns, ([row[name] for name in columns] for row in rows))
 
 
 def list_failures(results: dict[str, Json]) -> list[tuple[str, str, str]]:

@@ -122,6 +122,7 @@ def test_a_partial_run_keeps_the_other_figures_with_their_cpu(tmp_path, monkeypa
     assert [found for _, _, found in publish.list_failures(results)] == ["6", "5", "3"]
     assert publish.count_goals(results["llm"]) == {"missed": 3}
     assert publish.find_cell(results, "llm", "save", "s") == publish.find_goal(results, "llm", "save") == "3"
+    assert re.findall(r"\d", publish.render_columns(results["llm"], "s")) == ["3", "5", "6"]
     assert publish.list_machines(results["llm"]) == [
         f"{x} with 2 cores" for x in ("AMD EPYC", "Intel Xeon", "Kunpeng 920")
     ]
