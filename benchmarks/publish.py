@@ -217,12 +217,15 @@ def render_appendix(benchmarks: dict[str, str], results: dict[str, Json]) -> str
     return "\n\n".join(blocks) + "\n"
 
 
+def list_rows(runs: Iterable[Json]) -> list[Json]:
+    """Return the rows of some runs, each with its cells by column name."""
+    return [dict(zip(run["columns"], row, strict=True)) for run in runs for row in run["rows"]]
+
+
 def find_cell(results: dict[str, Json], benchmark: str, row: str, column: str) -> str:
     """Return a cell of the first row whose name starts with `row`."""
     runs = list_runs(results.get(benchmark, {"rows": ()}))
-    rows = (
-        dict(zip(run["columns"], each, strict=True)) for run in runs for each in run["rows"] if each[0].startswith(row)
-    )
+    rows = (each for each in list_rows(runs) if next(iter(each.values())).startswith(row))
     return next(rows, {}).get(column, NOT_RECORDED)
 
 
@@ -234,7 +237,7 @@ def find_goal(results: dict[str, Json], benchmark: str, words: str) -> str:
 
 def render_columns(result: Json, *columns: str) -> str:
     """Render some columns of a result's table, with the rows of earlier runs first."""
-    rows = (dict(zip(run["columns"], row, strict=True)) for run in reversed(list_runs(result)) for row in run["rows"])
+    rows = list_rows(reversed(list_runs(result)))
     return render_table(columns, ([row[name] for name in columns] for row in rows))
 
 
