@@ -11,6 +11,7 @@ import psutil
 from tests.cann.node import Node
 from tests.e2e.jobs import AT_MOST_TWO, ONE, lived, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code
 from tests.service_fixture import Muster
 from workers.common.local_spec import read_spec
 from workers.host.hang_evidence import _stack
@@ -102,6 +103,16 @@ class GatedJob:
         self._advance_gate()
         return device
 
+    def lose_device(self):
+        """Lose the last rank's device, check that the job names the fault, and return the device."""
+        device = self.inject("lost")
+        ended = self._wait_end()
+        if ended["outcome"] == "RANK_CRASH":
+            assert has_code(ended["cause"], "device_error", kind="NPU")
+        else:  # the node's telemetry was read before the rank's next kernel
+            assert has_code(ended["cause"], "device_failed", device=f"NPU {device}"), ended["cause"]
+        return device
+
     def hang_in_all_reduce(self):
         """Hang the last rank's device during an all-reduce, where a rank usually waits for its peers."""
         self._gate.with_suffix(f".{self.list_ranks()[-1].pid}").touch()
@@ -114,18 +125,20 @@ class GatedJob:
 
     def wait_failure(self, outcome):
         """Wait until the generation that last trained has ended with this outcome, and return its cause."""
+        ended = self._wait_end()
+        assert ended["outcome"] == outcome, ended["cause"]
+        return ended["cause"]
 
+    def _wait_end(self):
         def find_end():
             rows = self.client.rows(self.id, "generations")
             return next((row for row in rows if row["number"] == self.generation["number"] and row["outcome"]), None)
 
         try:
-            ended = eventually(find_end, 180)
+            return eventually(find_end, 180)
         except AssertionError as error:
             error.add_note(self._describe())
             raise
-        assert ended["outcome"] == outcome, ended["cause"]
-        return ended["cause"]
 
     def _describe(self):
         """Return the job's events, and the stacks of its ranks."""

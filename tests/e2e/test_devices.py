@@ -12,6 +12,7 @@ import pytest
 
 from api.client import Client, of_script
 from api.doctor.training import FINETUNE_PARAMS
+from api.responses import TERMINAL_PHASES
 from service.settings import ROOT, load_settings, read_token
 from tests.cann.node import create_node
 from tests.e2e.jobs import AT_MOST_TWO, ONE, lived, wait_step
@@ -60,18 +61,20 @@ def muster(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def repair_node(muster):
-    """Keep a failed test's fault from the following tests."""
+    """Keep a failed test's jobs and faults from the following tests."""
     yield
+    for job in muster.client.jobs():
+        if job["phase"] not in TERMINAL_PHASES:
+            muster.client.cancel(job["id"])
     muster.node.repair()
-    [node] = muster.client.nodes()
-    if node["closed"]:
-        reopen_node(muster)
+    reopen_node(muster)
 
 
 def reopen_node(muster):
     """End a quarantine once the controller has seen the repair, because it would otherwise begin again."""
     node = muster.wait_node(lambda node: {each["health"] for each in node["devices"]} == {"ok"})
-    muster.client.wish_node(node["id"], "uncordon")
+    if node["closed"]:
+        muster.client.wish_node(node["id"], "uncordon")
 
 
 def wait_quarantine(muster):
@@ -131,8 +134,7 @@ def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits):
     muster.node.repair()
     job.wait_recovery()
 
-    device = job.inject("lost")
-    assert has_code(job.wait_failure("RANK_CRASH"), "device_error", kind="NPU")
+    device = job.lose_device()
     assert has_code(wait_quarantine(muster)["closed"], "device_failed", device=f"NPU {device}")
     assert_reports_failed_device(muster, device)
     job.wait_recovery(1)
@@ -182,8 +184,7 @@ def assert_reports_failed_device(muster, device):
 @MATRIX
 def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits):
     job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, ranks=ONE)
-    job.inject("lost")
-    job.wait_failure("RANK_CRASH")
+    job.lose_device()
     wait_quarantine(muster)
     eventually(lambda: muster.client.job(job.id)["phase"] == "WAITING", 60)
     muster.node.repair()
