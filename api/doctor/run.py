@@ -28,7 +28,7 @@ from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated, npu_lacks_bf16
-from workers.common.wire.findings import parse_findings
+from workers.common.wire.findings import parse_findings, resolve_exit_code
 from workers.common.wire.hccl import HcclStatus
 
 CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
@@ -222,7 +222,7 @@ class AcceptanceRun:
         code, output, errors = run_module(
             command, self._env | variables | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
         )
-        return code, output, "\n".join(errors.splitlines()[-LOG_LINES:])
+        return resolve_exit_code(code, output), output, "\n".join(errors.splitlines()[-LOG_LINES:])
 
     def _check_python(self) -> str:
         code, output, log = self._run_tool("inventory", Path.cwd(), self._request.python)

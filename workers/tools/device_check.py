@@ -24,7 +24,7 @@ from workers.common.local_spec import assign_device
 from workers.common.messages.reason import Reason
 from workers.common.mindspore_versions import describe_untested
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, is_simulated, read_cann_version
-from workers.common.wire.findings import parse_findings, write_finding
+from workers.common.wire.findings import parse_findings, resolve_exit_code, write_finding
 from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import exceeds_idle_memory, find_users, list_device_files, list_visible
@@ -123,7 +123,8 @@ def _find_obstacle(device: str, status: DeviceStatus, usage: DeviceUsage, files:
 def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> NoReturn:
     """Replace this process with a module of `workers.compute`, in a rank's environment on the first visible device."""
     env = environment(os.environ | assign_device(kind, 0, 1, os.environ), {}, f"device-{os.getpid()}", kind)
-    os.execve(python, [python, "-m", f"workers.compute.{module}", *arguments], env | prepare_kernel_cache(env))
+    command = [python, "-X", "faulthandler", "-m", f"workers.compute.{module}", *arguments]  # a crash logs its stack
+    os.execve(python, command, env | prepare_kernel_cache(env))
 
 
 def check_as_team(kind: DeviceKind, python: str) -> None:
@@ -158,7 +159,7 @@ def explain_team_failure(node: NodeIsolation, kind: DeviceKind, device: str, pyt
 def _list_failures(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
     """Return the failed findings of the step `compute`, and pass on its log if there are any."""
     failures = {name: text for name, passed, text in parse_findings(done.stdout) if passed is False}
-    if done.returncode and not failures:
+    if resolve_exit_code(done.returncode, done.stdout) and not failures:
         failures["exit"] = f"exited with code {done.returncode}"
     if failures:
         sys.stderr.write(done.stderr)

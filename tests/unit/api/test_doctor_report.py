@@ -22,6 +22,7 @@ from tests.acceptance import Outcome
 from tests.eventually import eventually
 from tests.messages import has_code
 from workers.common.messages.reason import MESSAGES, Reason
+from workers.common.wire.findings import END
 
 ENVIRONMENT = {
     "HF_TOKEN": "plain-s3cr3t",
@@ -110,6 +111,12 @@ def test_a_mistake_in_the_setup_of_the_npus_fails_the_device_check(doctor):
     mistake = Reason.of("npu_selection_unordered", value="1,0", numbers="0,1")
     ended, _ = doctor("operators", time_tasks, inventory=INVENTORY | {"mistake": mistake})
     assert (ended.code, ended.rows["devices"][1]) == (1, mistake)
+
+
+@pytest.mark.parametrize(("end", "code"), [("", 1), (END, 0)], ids=["before", "after"])
+def test_a_crash_fails_a_check_only_before_its_end(doctor, end, code):
+    ended, _ = doctor("operators", lambda: (-11, print_findings(("matmul", True, "deterministic")) + end, ""))
+    assert ended.code == code
 
 
 def test_versions_and_what_a_traceback_needs_are_kept(doctor):

@@ -19,7 +19,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.common.error_text import summarize
 from workers.common.errors import ProgramError
 from workers.common.wire.devices import DeviceKind
-from workers.common.wire.findings import Finding, write_finding
+from workers.common.wire.findings import Finding, write_end, write_finding
 from workers.compute.checks.decoding_cases import DECODING, Decode, run_decoding
 from workers.compute.checks.operator_cases import OPTIMIZERS, Case, cases
 from workers.compute.checks.speed import time_download, time_upload
@@ -192,6 +192,7 @@ def main() -> int:
         write_finding(*check_overlap())
     for finding in chain(_check_arithmetic(), check_determinism(names)):
         write_finding(*finding)
+    write_end()
     return 0
 
 

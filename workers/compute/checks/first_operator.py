@@ -9,7 +9,7 @@ from typing import cast
 
 from workers.common.errors import ProgramError
 from workers.common.wire.devices import DeviceKind
-from workers.common.wire.findings import write_finding
+from workers.common.wire.findings import write_end, write_finding
 from workers.compute.checks.determinism import check_determinism
 from workers.compute.device.runtime import choose_device
 
@@ -24,6 +24,7 @@ def main() -> int:
         return 1
     name, passed, text = next(check_determinism(["matmul"]))
     write_finding(name, bool(passed), text)
+    write_end()
     return 0
 
 

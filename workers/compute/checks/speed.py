@@ -13,7 +13,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, mint
 
-from workers.common.wire.findings import write_finding
+from workers.common.wire.findings import write_end, write_finding
 from workers.compute.device.arrays import download, wait_for
 from workers.compute.device.runtime import choose_device, set_mode
 from workers.compute.device.transfer import configure_transfer, write
@@ -139,6 +139,7 @@ def main() -> None:
     for task in sys.argv[1:]:
         name, *arguments = task.split(",")
         write_finding(task, True, repr(TIMERS[name](*map(int, arguments))))
+    write_end()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@
 name when it is probed, so one missing interface hides no other. The probes patch the process that runs them.
 """
 
-import faulthandler
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,7 +11,7 @@ from operator import attrgetter
 from pkgutil import resolve_name
 from typing import Any
 
-from workers.common.wire.findings import Finding, write_finding
+from workers.common.wire.findings import Finding, write_end, write_finding
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,11 +231,11 @@ def _call_probe(function: str, *arguments: str) -> bool:
 
 def main() -> None:
     """Print the findings of all features, probed on the CPU."""
-    faulthandler.enable()  # the traceback of a crash names the probe
     resolve_name("mindspore:set_device")("CPU")
     for feature in FEATURES:
         for finding in check_feature(feature):
             write_finding(*finding)
+    write_end()
 
 
 if __name__ == "__main__":
