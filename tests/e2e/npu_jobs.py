@@ -110,6 +110,7 @@ class GatedJob:
         if ended["outcome"] == "RANK_CRASH":
             assert has_code(ended["cause"], "device_error", kind="NPU")
         else:  # the node's telemetry was read before the rank's next kernel
+            assert ended["outcome"] == "RESCALE", ended["cause"]
             assert has_code(ended["cause"], "device_failed", device=f"NPU {device}"), ended["cause"]
         return device
 
