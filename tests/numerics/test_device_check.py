@@ -3,6 +3,8 @@
 import os
 import re
 import signal
+import subprocess
+import sys
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
@@ -17,6 +19,7 @@ from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.service_fixture import TINY
 from workers.common.messages.reason import MESSAGES
+from workers.common.wire.findings import END
 from workers.compute.checks import determinism
 from workers.compute.checks.operator_cases import Case
 from workers.compute.device import faults
@@ -32,6 +35,17 @@ def test_check_covers_operators_and_transfers(tmp_path) -> None:
     assert "GB/s, device to host" in ended.rows["transfer"][1]
     assert ended.rows["matmul"] == ended.rows["Adam"] == ("ok", "deterministic")
     assert ended.list_checks("-") == ["Lamb"]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("step", ["internals", "operators", "compute", "speed"])
+def test_a_complete_check_marks_its_end(tmp_path, step) -> None:
+    device = "npu" if step == "speed" else "cpu"
+    variables = create_node(tmp_path, tracing=False).variables if device == "npu" else {}
+    arguments = ["matmul"] if step == "operators" else []
+    command = [sys.executable, "-m", "workers.tools.device_check", step, device, sys.executable, *arguments]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert END in done.stdout.splitlines(), done.stderr
 
 
 def test_failure_is_not_reported_as_a_missing_kernel(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 from safetensors.numpy import load_file
+from tokenizers import Tokenizer
 
 from benchmarks.rollouts import gradients
 from benchmarks.rollouts.hashes import LAYOUTS, run_disturbed, run_undisturbed
@@ -15,6 +16,10 @@ from workers.recipes.finetune import FOLDER as PROGRAM
 
 pytestmark = pytest.mark.mindspore
 TOGETHER = {"lora": 3, "parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperature": 0.8, "scale_rewards": "batch"}
+CLOSES = """
+def closes(completions, **_):
+    return [float("</think>" in each["content"] and "<think>" not in each["content"]) for [each] in completions]
+"""
 
 
 @pytest.mark.sample(1)
@@ -54,6 +59,23 @@ def test_weights_and_sampler_are_bitwise_identical_in_any_layout(tmp_path, job, 
 def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_path):
     found = run_disturbed(describe_job(tmp_path, "qwen3", TOGETHER, evaluate_every=5), tmp_path, kills=1)
     assert found["with faults"] == found["undisturbed"]
+
+
+@pytest.mark.sample(1, group="rollouts across layouts and faults")
+def test_the_format_reward_accepts_a_think_block_that_the_prompt_opens(tmp_path):
+    spec = describe_job(tmp_path, "qwen3", {"max_completion_length": 30, "temperature": 10.0}, steps=2)
+    model = tmp_path / "qwen3"
+    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
+    tokenizer.add_special_tokens(["<think>", "</think>"])
+    tokenizer.save(str(model / "tokenizer.json"))
+    config = model / "tokenizer_config.json"
+    config.write_text(config.read_text().replace("'a:'", "'a:<think>'"))
+    (tmp_path / "rewards.py").write_text(CLOSES)
+    spec["params"]["reward"] = ["format", f"{tmp_path}/rewards.py:closes"]
+    records = train(PROGRAM, 1, tmp_path, **spec).records
+    found = [record.value for record in records if record.name == "rewards/format"]
+    assert found == [record.value for record in records if record.name == "rewards/closes"]
+    assert 0 < max(found) < 1
 
 
 def test_a_job_whose_rewards_never_differ_fails_early_and_shows_its_completions(tmp_path):

@@ -86,8 +86,9 @@ def test_a_role_token_ends_an_answer_only_if_it_stops_generation(glm):
 
 @pytest.mark.parametrize(("record", "expected"), [(chat("a", "b"), "b<user>"), (REASONED, "r</think>b<user>")])
 def test_a_think_block_that_was_never_opened_is_empty(glm, record, expected):
-    spans = preview([write_records(glm.parent, record)], glm, TextOptions(256, mask_empty_think=True)).spans
-    assert [text for text, is_trained in spans if is_trained] == [expected]
+    arguments = [write_records(glm.parent, record)], glm, TextOptions(256, mask_empty_think=True)
+    assert [text for text, is_trained in preview(*arguments).spans if is_trained] == [expected]
+    assert load_dataset(*arguments).is_corrected_since_0_4 == (record is not REASONED)
 
 
 def test_a_pair_that_differs_only_in_omitted_reasoning_is_reported(model):
@@ -119,6 +120,8 @@ def test_tool_calls_take_the_form_of_glm_4_0414(glm, answer, expected):
     messages = [*chat("a")["messages"], answer, {"role": "observation", "content": "7"}]
     record = {"tools": [{"name": "f"}], "messages": messages}
     assert render(glm, record) == f"f<user>\na<bot>«{expected}<tool>»\n7"
+    data = load_dataset([write_records(glm.parent, record)], glm, TextOptions(256))
+    assert data.is_corrected_since_0_4 == (answer.get("metadata") == "f")
 
 
 def test_a_template_that_concatenates_arguments_gets_json_text(ctx, model):
