@@ -100,7 +100,8 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
     saves = [_seconds(row["at"]) for row in service.client.rows(job, "checkpoints")]
     service.client.cancel(job)
     service.client.wait(job, 60)
-    return measure(rows, kills, {step: at for step, at in times.items() if began <= at <= ended}, redone, saves)
+    times = {step: at for step, at in times.items() if began <= at <= ended}
+    return measure(rows, kills, times, redone, saves, ended)
 
 
 def _live(service: Service, job: str) -> list[Json]:
@@ -139,12 +140,11 @@ def rates_of(spans: Sequence[Span], times: dict[int, float]) -> dict[int, float]
     return {ranks: steps[ranks] / seconds[ranks] for ranks in steps if seconds[ranks] > 0}
 
 
-def measure(
-    rows: Sequence[Json], kills: Sequence[float], times: dict[int, float], redone: int, saves: list[float]
+def measure(  # noqa: PLR0913
+    rows: Sequence[Json], kills: Sequence[float], times: dict[int, float], redone: int, saves: list[float], end: float
 ) -> Run:
-    """Compare the committed steps with the attainable throughput of the live ranks."""
+    """Compare the committed steps with the attainable throughput of the live ranks, up to the run's `end`."""
     begin = min(times.values())
-    end = max(times.values())
     spans = spans_of(rows, kills, begin, end)
     rates = rates_of(spans, times)
     known = [(span, rates[span.ranks]) for span in spans if span.ranks in rates]
@@ -152,7 +152,7 @@ def measure(
     lived = sum(span.end - span.begin for span, _ in known)
     moments = [at for _, at in sorted(times.items())]
     still = 0.0
-    for before, after in pairwise(moments):
+    for before, after in pairwise([*moments, end]):
         inside = [(span, rate) for span, rate in known if span.begin < after and span.end > before]
         alive = sum(min(after, span.end) - max(before, span.begin) for span, _ in inside)
         usual = max((1 / rate for _, rate in inside), default=alive)
