@@ -61,7 +61,6 @@ def test_a_kill_a_rescale_and_a_restart_change_neither_weights_nor_sampler(tmp_p
     assert found["with faults"] == found["undisturbed"]
 
 
-@pytest.mark.sample(1, group="rollouts across layouts and faults")
 def test_the_format_reward_accepts_a_think_block_that_the_prompt_opens(tmp_path):
     spec = describe_job(tmp_path, "qwen3", {"max_completion_length": 30, "temperature": 10.0}, steps=2)
     model = tmp_path / "qwen3"
