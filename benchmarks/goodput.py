@@ -6,7 +6,7 @@ fault-free intervals of at least two seconds.
 
 The kill times are those of a Poisson process with exactly the expected count, so each run has the failure rate that its
 goals name. A run has ten kills, which take ten minutes at the lower rate. With `--full`, both rates run for ten
-minutes. A checkpoint is due every five seconds.
+minutes. A checkpoint is due every five seconds. Step times are sampled every 2 ms.
 """
 
 import os
@@ -35,6 +35,9 @@ KILLS = 10
 FULL_SECONDS = 600
 LAST_RECOVERY = 5.0
 """No kill falls in the last seconds of a run, so that the measurement includes every recovery."""
+PAGE_INTERVAL = 0.002
+RANK_INTERVAL = 0.25
+"""Seconds between queries for the job's ranks. The benchmark shares the cores on which replacements start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,19 +83,20 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
         time.sleep(0.05)
     time.sleep(3 * STRETCH)
     began = time.time()
-    kills = list[float]()
-    ranks = _live(service, job)
-    watch = Watch(lambda: [page_of(service, job, row["host"]) for row in ranks])
+    kills = dict[int, float]()
+    pages = list[Path]()
+    watch = Watch(lambda: pages, PAGE_INTERVAL)
     due = sorted(began + draw.uniform(0, count * mean - LAST_RECOVERY) for _ in range(count))
     while time.time() < began + count * mean:
-        live = _live(service, job)
-        ranks = live or ranks
+        live = [row for row in _live(service, job) if row["pid"] not in kills]
         if due and time.time() >= due[0] and live:
+            victim = live.pop(draw.choice(range(len(live))))["pid"]
             with suppress(ProcessLookupError):  # the rank has just exited
-                os.kill(draw.choice(live)["pid"], signal.SIGKILL)
-            kills.append(time.time())
+                os.kill(victim, signal.SIGKILL)
+            kills[victim] = time.time()
             del due[0]
-        time.sleep(0.02)
+        pages = [page_of(service, job, row["host"]) for row in live]
+        time.sleep(RANK_INTERVAL)
     ended = time.time()
     times = watch.end()
     rows = service.client.rows(job, "generations")
@@ -101,7 +105,7 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
     service.client.cancel(job)
     service.client.wait(job, 60)
     times = {step: at for step, at in times.items() if began <= at <= ended}
-    return measure(rows, kills, times, redone, saves, ended)
+    return measure(rows, list(kills.values()), times, redone, saves, ended)
 
 
 def _live(service: Service, job: str) -> list[Json]:

@@ -33,8 +33,9 @@ def newest_page(page: Path) -> Path:
 class Watch:
     """Background recorder of the time at which all watched ranks have applied each step."""
 
-    def __init__(self, pages: Callable[[], Collection[Path]]) -> None:
+    def __init__(self, pages: Callable[[], Collection[Path]], interval: float = EVERY) -> None:
         self._pages = pages
+        self._interval = interval
         self.times: dict[int, float] = {}
         """Unix time by step."""
         self._is_over = threading.Event()
@@ -58,4 +59,4 @@ class Watch:
                 for step in range(max(newest, min(near) - 1) + 1, min(near) + 1):
                     self.times.setdefault(step, now)
                 newest = min(near)
-            time.sleep(EVERY)
+            time.sleep(self._interval)

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from benchmarks import publish
+from benchmarks.goodput import measure
 from benchmarks.traceless import count_unavoidable_steps
 
 
@@ -33,3 +34,11 @@ def test_only_a_lost_partition_excuses_repeated_steps(ranks, layout, degraded, k
     before = {"live_at": "t0", "hosts": list(range(ranks)), "layout": layout, "smaller": degraded, "ended_step": 17}
     after = {"live_at": "t1", "hosts": [8, 9], "from_step": 10}
     assert count_unavoidable_steps([before, {"live_at": None}, after], killed) == expected
+
+
+def test_goodput_counts_the_time_after_the_last_step():
+    """Four ranks commit ten steps per second for 20 s of a 50 s run, and then stall."""
+    generation = {"live_at": "1970-01-01T00:00:00Z", "ended_at": None, "outcome": None, "hosts": [1, 2, 3, 4]}
+    times = {step: step / 10 for step in range(201)}
+    run = measure([generation], kills=[], times=times, redone=0, saves=[5.0, 10.0, 15.0, 20.0], end=50.0)
+    assert (run.still, run.done, run.raw, run.oldest_save) == pytest.approx((29.9 / 50, 0.4, 0.4, 30))
