@@ -1,8 +1,8 @@
 """Soak test: continuous fault injection on a multi-node cluster, with leak checks. Requires root.
 
 A head and four nodes run in separate network namespaces. A job with two replicas (2 pipeline stages × tensor-parallel
-degree 2) trains under all fault kinds for 5 minutes, or 30 with --full. Its weights must match a fault-free baseline,
-and controller memory must stay bounded.
+degree 2) trains for 5 minutes, or 30 with --full, under all drill faults except `corrupt`, which repeats steps. Its
+weights must match a fault-free baseline, and controller memory must stay bounded.
 """
 
 import sys
@@ -56,7 +56,7 @@ def soak(cluster: Machines, steps: int, report: Report) -> None:
     job = cluster.muster.submit(SPREAD, **spec)
     while client.job(job)["phase"] != "RUNNING":
         time.sleep(0.2)
-    client.drill(job, FAULTS, count=1000, seed=1)
+    client.drill(job, [fault for fault in FAULTS if fault != "corrupt"], count=1000, seed=1)
     sizes = []
     while (found := client.job(job))["phase"] not in ("SUCCEEDED", "FAILED", "CANCELLED"):
         time.sleep(SAMPLE)
