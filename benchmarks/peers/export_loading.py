@@ -17,6 +17,7 @@ from torch import nn
 Json = dict[str, Any]
 OPTIONS = {"experts_implementation": "eager"}
 """The default kernel refuses the odd widths of the test models."""
+ROUTER_BIAS = "e_score_correction_bias"
 
 
 def check_exports(records: list[Json], base: str, folder: str, loss: float) -> Json:
@@ -50,13 +51,17 @@ def compute_logits(model: nn.Module, records: list[Json]) -> torch.Tensor:
 
 
 def list_misrounded(model: nn.Module, rounded: nn.Module) -> list[str]:
-    """Return the weights of `rounded` that are not those of `model` in bfloat16."""
+    """Return the weights of `rounded` that are not those of `model` in bfloat16. A router's bias must be unrounded."""
     exact = model.state_dict()
-    return [
-        name
-        for name, values in rounded.state_dict().items()
-        if values.dtype != torch.bfloat16 or not torch.equal(values, exact[name].bfloat16())
-    ]
+    misrounded = []
+    for name, values in rounded.state_dict().items():
+        module, _, key = name.rpartition(".")
+        stored = torch.float32 if key == ROUTER_BIAS else torch.bfloat16
+        # transformers loads a router that has a bias in float32, whatever the model's dtype.
+        loaded = torch.float32 if f"{module}.{ROUTER_BIAS}" in exact else torch.bfloat16
+        if values.dtype != loaded or not torch.equal(values, exact[name].to(stored).to(loaded)):
+            misrounded.append(name)
+    return misrounded
 
 
 def main() -> None:
