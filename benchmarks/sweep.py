@@ -24,7 +24,7 @@ from typing import Any
 from benchmarks.peers.torch_run import python
 from benchmarks.report import Report, create_parser
 from benchmarks.service import DIGITS, MLP, Json, Service, running
-from service.control.sweep import HalvingSchedule, Run, find_rung, rank_trials
+from service.control.sweep import HalvingSchedule, Run, Score, find_rung, rank_trials
 from service.settings import ROOT
 from tests.eventually import eventually
 
@@ -131,7 +131,7 @@ def halve_curves(curves: Curves) -> tuple[int, int]:
     for rung in range(SCHEDULE.rungs):
         for number in find_rung(SCHEDULE, runs)[1]:
             curve = curves[number][: (end := EVALUATIONS // SCHEDULE.get_divisor(rung))]
-            score = end, curve[-1] if len(curve) == end else None
+            score = Score(end, curve[-1] if len(curve) == end else None)
             runs[number] = replace(runs[number], scores=(*runs[number].scores, score), step=len(curve))
     return rank_trials(SCHEDULE, runs)[0].trial, sum(run.step for run in runs)
 

@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks import publish
 from benchmarks.goodput import measure
+from benchmarks.sweep import halve_curves
 from benchmarks.traceless import count_unavoidable_steps
 
 
@@ -42,3 +43,12 @@ def test_goodput_counts_the_time_after_the_last_step():
     times = {step: step / 10 for step in range(201)}
     run = measure([generation], kills=[], times=times, redone=0, saves=[5.0, 10.0, 15.0, 20.0], end=50.0)
     assert (run.still, run.done, run.raw, run.oldest_save) == pytest.approx((29.9 / 50, 0.4, 0.4, 30))
+
+
+def test_halving_selects_from_recorded_curves_by_the_controllers_rules():
+    diverged = [0.1]
+    late_bloomer = [9.0] * 8 + [0.0]
+    curves = [diverged, late_bloomer, *([float(loss)] * 9 for loss in range(1, 8))]
+    winner, intervals = halve_curves(curves)
+    assert winner == 2
+    assert intervals == 9 + 3 + 7 * 1
