@@ -14,6 +14,7 @@ from workers.common.wire.hccl import HcclState
 DeviceKind = Literal["cpu", "npu", "gpu"]
 """The upper-case name is Ray's resource name."""
 DeviceHealth = Literal["ok", "warning", "failed", "unknown"]
+"""A failed device needs a reset or isolation. A hot one has a warning, and one whose query fails is unknown."""
 
 VISIBLE_VARIABLES: Mapping[DeviceKind, str] = {"npu": "ASCEND_RT_VISIBLE_DEVICES", "gpu": "CUDA_VISIBLE_DEVICES"}
 """Ray sets these to the accelerators of a process. The driver hides all others."""
@@ -102,6 +103,8 @@ class DeviceStatus(msgspec.Struct, frozen=True):
     """In degrees Celsius."""
     hccl: HcclState | None = None
     """The node's state, for an NPU. Only the controller's poll reads it."""
+    is_schedulable: bool = True
+    """False if running ranks may stay but no new rank should start, such as while the device's link is down."""
 
 
 def describe_faults(devices: Iterable[DeviceStatus]) -> Reason | None:
