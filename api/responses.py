@@ -477,6 +477,7 @@ class Checkpoint(TypedDict):
     generation: int
     at: Timestamp
     is_deleted: bool
+    is_damaged: bool
 
 
 class Answer(TypedDict):

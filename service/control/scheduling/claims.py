@@ -250,7 +250,8 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
     """Return the minimum, requested and maximum rank counts."""
     job = snapshot.job
     if job.phase is Phase.WAITING:
-        is_due = job.desired_run == "run" and not job.desired_paused and not job.is_in_backoff(now)
+        is_held = job.desired_paused or job.lacks_files or job.is_in_backoff(now)
+        is_due = job.desired_run == "run" and not is_held
         return (min_ranks_if_degraded(job), job.target, job.launch_limit) if is_due else (0, 0, 0)
     if job.phase not in TRAINS or _is_stopping(snapshot):
         return have, have, have

@@ -277,6 +277,8 @@ class Job:
     """When the job reached the head of its queue, started or was suspended. Later starters yield to it."""
     is_suspended: bool = False
     """Whether the scheduler has preempted the whole job. It is cleared when the job starts again."""
+    lacks_files: bool = False
+    """Whether the job waits for missing checkpoint files. It requests no capacity meanwhile."""
     suspensions: int = 0
     """Number of suspensions that interrupted training."""
     started_at: datetime | None = None

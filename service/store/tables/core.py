@@ -54,6 +54,7 @@ jobs = Table(
     Column("aim", sa.Integer),
     Column("queued_at", Utc),
     Column("is_suspended", sa.Boolean, nullable=False, server_default=sa.false()),
+    Column("lacks_files", sa.Boolean, nullable=False, server_default=sa.false()),
     Column("suspensions", sa.Integer, nullable=False, server_default="0"),
     Column("started_at", Utc),
     Column("runtime", sa.Double, nullable=False, server_default="0"),
@@ -179,6 +180,7 @@ checkpoints = Table(
     Column("generation", sa.Integer, nullable=False),
     Column("at", Utc, nullable=False),
     Column("is_deleted", sa.Boolean, nullable=False, server_default=sa.false()),
+    Column("is_damaged", sa.Boolean, nullable=False, server_default=sa.false()),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
 )
 
