@@ -20,6 +20,7 @@ VERSIONS = "8.5.0", "9.0.0", VERSION
 """The releases of CANN whose differences are modeled."""
 FAULTS = (
     *("out_of_memory", "hang", "lost", "flip", "unlisted"),
+    *("hot", "link_down", "suspected", "unanswered", "resetting"),
     *("wrong_results", "unrepeatable"),
     *("hccl_setup_fails", "hccl_setup_hangs", "hccl_flip", "abort_fails", "abort_hangs"),
 )

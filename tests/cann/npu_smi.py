@@ -20,6 +20,9 @@ BOARD = """\
         Firmware Version               : 7.5.0.1.emulator"""
 """Part of `npu-smi info -t board -i ID`. The word in the versions tells `muster doctor` that this is not hardware."""
 PROCESS_HEADER = "| NPU     Chip              | Process id    | Process name             | Process memory(MB)      |"
+STATUSES = "OK", "Warning", "Alarm", "Critical"
+EVENTS = {"lost": ("40F84E00", 3), "hot": ("80E20207", 2), "link_down": ("81078603", 1), "suspected": ("80818C00", 1)}
+"""The code and the severity of each fault, as in the driver's dms_events_conf.lst."""
 
 
 def read_locks(file, start=0, end=2**63 - 1):
@@ -40,6 +43,27 @@ def read_usage(folder, index):
         return sum(size for _, size in sizes), {pid: dict(sizes).get(pid, 0) for pid, _ in read_locks(processes) if pid}
 
 
+def list_faults(folder, index):
+    return sorted(file.suffix[1:] for file in (folder / "faults").glob(f"{index}.*"))
+
+
+def find_status(faults):
+    severity = max((EVENTS[fault][1] for fault in faults if fault in EVENTS), default=0)
+    return "UNKNOWN" if "unanswered" in faults else STATUSES[severity]
+
+
+def describe_health(faults):
+    if {"unanswered", "resetting", "unlisted"}.intersection(faults):
+        sys.exit("the emulated health query failed")
+    names = [fault for fault in faults if fault in EVENTS]
+    fields = {
+        "Health Status": find_status(faults),
+        "Error Code": " ".join(EVENTS[name][0] for name in names),
+        "Error Information": f"\n\n\t{'':<30} : ".join(names),
+    }
+    return "\n".join(f"\t{name:<30} : {value or 'NA'}" for name, value in fields.items())
+
+
 def describe_node(folder):
     settings = read_settings(folder)
     name = settings["chip"].removeprefix("Ascend")
@@ -50,10 +74,12 @@ def describe_node(folder):
         if not Path(settings["device_folder"], f"davinci{index}").exists():  # a container has only some of the NPUs
             continue
         used, usage = read_usage(settings["device_folder"], index)
-        health = "Critical" if (folder / "faults" / f"{index}.lost").exists() else "OK"
+        faults = list_faults(folder, index)
         memory = f"{used >> 20:<5}/ {total}"
-        if not (folder / "faults" / f"{index}.unlisted").exists():  # the tool skips a card without a physical id
-            devices.append(f"| {index:<5} {name:<19} | {health:<13} | {'100.0       50                0    / 0':<51}|")
+        if "unlisted" not in faults:  # the tool skips a card without a physical id
+            if "resetting" not in faults:
+                sensors = "100.0       50                0    / 0"
+                devices.append(f"| {index:<5} {name:<19} | {find_status(faults):<13} | {sensors:<51}|")
             devices.append(f"| {0:<25} | 0000:C{index + 1:X}:00.0  | 0           0    / 0          {memory:<21}|")
             devices.append(RULE)
         rows = [f"| {index:<7} {0:<17} | {pid:<13} | {'python':<24} | {size >> 20:<24}|" for pid, size in usage.items()]
@@ -67,5 +93,7 @@ if __name__ == "__main__":
             print(describe_node(Path(sys.argv[1])))  # noqa: T201
         case ["info", "-t", "board", "-i", card]:
             print(BOARD.format(card))  # noqa: T201
+        case ["info", "-t", "health", "-i", card, "-c", "0"]:
+            print(describe_health(list_faults(Path(sys.argv[1]), card)))  # noqa: T201
         case arguments:
             sys.exit(f"npu-smi {' '.join(arguments)} is not emulated")

@@ -16,7 +16,7 @@ from tests.cann.traces import Event, Trace
 from tests.messages import pattern
 from workers.common.errors import UnfitNode
 from workers.host.devices import wait_for_free_npu
-from workers.host.telemetry import parse_npu_smi
+from workers.host.telemetry import parse_npu_smi, read_devices
 from workers.tools.npu_setup import explain_unusable_npus
 
 # The first test compiles the emulator. A forked child uses none of the threads of pytest.
@@ -223,6 +223,19 @@ def test_muster_objects_to_the_selections_that_lose_an_npu_of_a_container(acl):
         count = ctypes.c_uint32()
         assert (acl.aclrtGetDeviceCount(byref(count)), count.value) == ((0, expected) if expected else (NO_DEVICE, 0))
         assert (explain_unusable_npus(os.environ, folder) is None) == (expected == len(visible.split(",")))
+
+
+@in_new_process(devices=3, memory_gib=1 / 64)
+def test_npu_smi_reports_fault_codes(acl):
+    os.environ["ASCEND_RT_VISIBLE_DEVICES"] = "0,1,2"
+    for fault, device in (("resetting", 0), ("hot", 1), ("link_down", 1), ("suspected", 2)):
+        acl.node.inject(fault, device)
+    devices = read_devices(["npu"])
+    assert [each.health for each in devices] == ["failed", "warning", "failed"]
+    assert (devices[1].detail, devices[1].is_schedulable) == ("Alarm 80E20207 81078603", False)
+    acl.node.repair()
+    acl.node.inject("unanswered", 1)
+    assert [each.health for each in read_devices(["npu"])] == ["ok", "unknown", "ok"]
 
 
 @in_new_process()

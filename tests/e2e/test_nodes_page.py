@@ -35,7 +35,7 @@ def patch_response(page, path, change):
 @pytest.mark.parametrize("locale", TEXTS)
 def test_devices_and_labels_are_shown(tmp_path, locale):
     hidden = {"job": "", "name": "other teams", "ranks": 2, "resources": {"NPU": 2}, "cpu": None, "memory": None}
-    devices = (*parse_npu_smi(ASCEND_910B.format(health="Alarm")), DeviceStatus("gpu", None, detail="<b>no tool</b>"))
+    devices = (*parse_npu_smi(ASCEND_910B.format(health="Critical")), DeviceStatus("gpu", None, detail="<b>no tool</b>"))
     with served(tmp_path) as (bench, url), chromium() as browser:
         bench.submit()
         node = Node("a1", "big", {"CPU": 8.0, "NPU": 2.0}, labels={"rack": "r7"}, devices=devices)

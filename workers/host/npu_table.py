@@ -1,7 +1,8 @@
 """The two tables of `npu-smi info`, chips and processes, arranged by CANN's device numbers.
 
 CANN numbers the chips that the driver has, in the order of their physical ids. The tool omits a chip that it cannot
-identify, so the position of a row is not always that number.
+identify, so the position of a row is not always that number. Of a chip that is booting or not alive, it omits only the
+first row.
 """
 
 import os
@@ -19,6 +20,8 @@ PROCESS_HEADER = "Process id"
 PROCESS_ROW = re.compile(r"^\| *(\d+)(?: +(\d+))? *\| *(\d+) *\|", re.M)
 """The card, the chip and the process id. The Ascend 950 has no column for the chip."""
 IDLE_ROW = re.compile(r"^\| *No running processes found in NPU (\d+)", re.M)
+BUS_ID = re.compile(r"[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]", re.IGNORECASE)
+"""A PCI address as in sysfs. `nvidia-smi` pads its domain to eight digits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,8 @@ class Chip:
     first_row: Sequence[str]
     second_row: Sequence[str]
     card: int
+    number: int | None
+    """The chip's number on its card. The Ascend 950 has none."""
     physical_id: int
     processes: Sequence[int]
     """An unprivileged container sees only its own, by their ids in it. All others see the ids of the host."""
@@ -68,16 +73,20 @@ def parse_table(text: str, physical_ids: Sequence[int] = ()) -> NpuTable:
     """Parse the tool's output. Omitted chips are found by the device files' ids, or else by the process table."""
     chip_text, _, process_text = text.partition(PROCESS_HEADER)
     processes = [(int(card), int(chip or 0), int(pid)) for card, chip, pid in PROCESS_ROW.findall(process_text)]
-    chips = [_parse_chip(first, second, processes) for first, second in _split_rows(chip_text)]
+    listed = [_parse_chip(first, second, processes) if first else None for first, second in _split_rows(chip_text)]
+    chips = [chip for chip in listed if chip]
     known_cards = {card for card, _, _ in processes} | set(map(int, IDLE_ROW.findall(process_text)))
     omitted_cards = sorted(known_cards - {chip.card for chip in chips})
+    if listed and not chips:
+        return NpuTable(listed)
     if len(physical_ids) == len(chips):
         return NpuTable(chips, omitted_cards)
     by_id = {chip.physical_id: chip for chip in chips}
     has_ids_of_files = len(by_id) == len(chips) > 0 and by_id.keys() < set(physical_ids)
     if has_ids_of_files:
         return NpuTable([by_id.get(each) for each in physical_ids])
-    return NpuTable(_insert_cards(chips, omitted_cards))
+    is_complete = len(physical_ids) == len(listed) or not omitted_cards
+    return NpuTable(listed if is_complete else _insert_cards(chips, omitted_cards))
 
 
 def _insert_cards(chips: Sequence[Chip], omitted_cards: Sequence[int]) -> list[Chip | None]:
@@ -96,11 +105,11 @@ def _parse_chip(first: Sequence[str], second: Sequence[str], processes: Sequence
     # Cards with several chips, as in an A3, have a column for the id. In other servers, it is the card's number.
     physical_id = numbers[1] if len(numbers) > 1 else card
     pids = [pid for owner, chip, pid in processes if (owner, chip) == (card, numbers[0])]
-    return Chip(first, second, card, physical_id, pids)
+    return Chip(first, second, card, numbers[0] if second[0].strip() else None, physical_id, pids)
 
 
 def _split_rows(text: str) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield each chip's two rows."""
+    """Yield each chip's two rows. The first is empty if the tool has omitted it."""
     first: list[str] = []
     for line in text.splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
@@ -108,7 +117,8 @@ def _split_rows(text: str) -> Iterator[tuple[list[str], list[str]]]:
             continue
         *names, status, values = cells  # the Ascend 950's table has separate columns for the id and the name
         row = [" ".join(names), status, values]
-        if first:
+        lacks_bus_id = status == "NA" and all(map(str.isdecimal, row[0].split()))
+        if BUS_ID.search(status) or lacks_bus_id:
             yield first, row
             first = []
         elif names[0][:1].isdecimal():

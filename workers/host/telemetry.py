@@ -7,6 +7,7 @@ tested with recorded output, not on hardware.
 import os
 import re
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,23 +16,15 @@ import msgspec
 
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceHealth, DeviceKind, DeviceStatus, read_cann_version
 from workers.host.hccl import decide_for_node
-from workers.host.npu_table import Chip, list_physical_ids, parse_table
+from workers.host.npu_faults import Faults, classify_faults, parse_faults
+from workers.host.npu_table import BUS_ID, Chip, list_physical_ids, parse_table
 
 DEVICES = Path("/dev")
 TOOL_TIMEOUT_SECONDS = 10.0
 MAX_DETAIL_CHARACTERS = 200
 MIB = 1 << 20
-NPU_HEALTH: Mapping[str, DeviceHealth] = {
-    "ok": "ok",
-    "warning": "warning",
-    "alarm": "failed",
-    "critical": "failed",
-    "unknown": "failed",
-}
-"""`npu-smi` prints Warning for a minor alarm, and UNKNOWN for a device that is absent or did not start."""
+HEALTH_QUERY_ATTEMPTS = 2
 OMITTED_NPU = "missing from `npu-smi info`"
-ALARMED_NPU = "310B"
-"""Developer boards with this chip, such as the Orange Pi AIpro, report Alarm permanently although they work."""
 GPU_FIELDS = (
     "index",
     "name",
@@ -45,8 +38,8 @@ GPU_FIELDS = (
 GPU_FAULT = re.compile(r"GPU is lost|GPU requires reset|Unable to determine the device handle", re.IGNORECASE)
 GPU_QUERY_ERROR = "[Unknown Error]"
 """The value of a measurement that failed. Some working GPUs report it, so it is only a warning."""
-BUS_ID = re.compile(r"[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]", re.IGNORECASE)
-"""A PCI address as in sysfs. `nvidia-smi` pads its domain to eight digits."""
+CONTAINING_GPU = re.compile(r"\b[AH][18]00\b")
+"""GPUs that confine most uncorrected ECC errors to the process that reads the memory. Their reset can wait."""
 COMMANDS: Mapping[DeviceKind, tuple[str, ...]] = {
     "npu": ("npu-smi", "info"),
     "gpu": ("nvidia-smi", f"--query-gpu={','.join(GPU_FIELDS)}", "--format=csv,noheader,nounits"),
@@ -107,17 +100,47 @@ def read_devices(
 
 
 def read_usage(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> DeviceUsage:
-    """Return what `read_devices` does for one kind, and the processes, from a single run of the tool."""
+    """Return what `read_devices` does for one kind, and the processes."""
+    devices, chips = _read_table(kind, timeout)
+    if any(device.health == "failed" and not device.model for device in devices):
+        devices, chips = _read_table(kind, timeout)  # one failed query suffices for a tool to omit a device
+    deadline = time.monotonic() + 2 * timeout  # the controller drops telemetry that takes a minute
+    for position, device in enumerate(devices):
+        chip = None if device.index is None else chips.get(device.index)
+        if chip and device.health != "ok" and (faults := _read_faults(chip, timeout, deadline)):
+            devices[position] = _apply_faults(device, faults)
+    return DeviceUsage(devices, {index: chip.processes for index, chip in chips.items()})
+
+
+def _read_table(kind: DeviceKind, timeout: float) -> tuple[list[DeviceStatus], dict[int, Chip]]:
+    """Return the visible devices, and the NPUs' entries by number, from a single run of the tool."""
     text = _read_tool(COMMANDS[kind], timeout)
-    processes: dict[int, Sequence[int]] = {}
+    chips: dict[int, Chip] = {}
     if kind == "npu":
         physical_ids = list_physical_ids(DEVICES)
         devices = parse_npu_smi(text, physical_ids)
-        processes = {index: chip.processes for index, chip in enumerate(parse_table(text, physical_ids).chips) if chip}
+        chips = {index: chip for index, chip in enumerate(parse_table(text, physical_ids).chips) if chip}
     else:
         devices = parse_nvidia_smi(text)
     error = DeviceStatus(kind, None, detail=_shorten(f"{COMMANDS[kind][0]}: {text.strip() or 'no output'}"))
-    return DeviceUsage(_select_visible(devices or [error], kind, timeout), processes)
+    return _select_visible(devices or [error], kind, timeout), chips
+
+
+def _read_faults(chip: Chip, timeout: float, deadline: float) -> Faults | None:
+    """Return a chip's present status and fault codes, or None. No query starts after the deadline."""
+    command = ["npu-smi", "info", "-t", "health", "-i", str(chip.card)]
+    if chip.number is not None:  # a query for a whole card prints no codes
+        command += ["-c", str(chip.number)]
+    for _ in range(HEALTH_QUERY_ATTEMPTS):
+        if time.monotonic() < deadline and (faults := parse_faults(_read_tool(command, timeout))):
+            return faults
+    return None
+
+
+def _apply_faults(device: DeviceStatus, faults: Faults) -> DeviceStatus:
+    health, is_schedulable = classify_faults(faults, device.model)
+    detail = "" if health == "ok" else _shorten(" ".join((faults.status, *faults.codes)))
+    return msgspec.structs.replace(device, health=health, detail=detail, is_schedulable=is_schedulable)
 
 
 def resolve_device_ids(kind: DeviceKind, ids: Sequence[str], timeout: float = TOOL_TIMEOUT_SECONDS) -> dict[str, int]:
@@ -197,31 +220,28 @@ def _parse_npu(index: int, driver: str, chip: Chip | None) -> DeviceStatus:
     name, status, sensors = chip.first_row
     usage = chip.second_row[2]
     model = " ".join(name.split()[1:])
-    health = NPU_HEALTH.get(status.lower(), "unknown")
-    if status.lower() == "alarm" and ALARMED_NPU in model:
-        health = "warning"
     # The last column is the HBM if the chip has any, and otherwise its DDR memory.
     sizes = [(int(used) * MIB, int(total) * MIB) for used, total in re.findall(r"(\d+)\s*/\s*(\d+)", usage)]
     used, total = next((size for size in reversed(sizes) if size[1]), (None, None))
-    return DeviceStatus(
+    device = DeviceStatus(
         "npu",
         index,
         model,
         driver,
-        health,
-        "" if health == "ok" else status,
-        _parse_number(_get_word(usage, 0), 100),
-        used,
-        total,
-        _parse_number(_get_word(sensors, 1)),
+        utilization=_parse_number(_get_word(usage, 0), 100),
+        memory_used=used,
+        memory_total=total,
+        temperature=_parse_number(_get_word(sensors, 1)),
     )
+    return _apply_faults(device, Faults(status))
 
 
 def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
     index, name, driver, utilization, used, total, temperature, errors = cells
-    if not fault and _parse_number(errors):
-        fault = f"{GPU_FIELDS[-1]}={errors}"
-    warning = GPU_QUERY_ERROR if GPU_QUERY_ERROR in cells else ""
+    ecc_errors = f"{GPU_FIELDS[-1]}={errors}" if _parse_number(errors) else ""
+    if not fault and not CONTAINING_GPU.search(name):
+        fault = ecc_errors
+    warning = ecc_errors or (GPU_QUERY_ERROR if GPU_QUERY_ERROR in cells else "")
     health: DeviceHealth = "ok"
     if fault:
         health = "failed"
@@ -239,6 +259,7 @@ def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
         used_bytes,
         total_bytes,
         _parse_number(temperature),
+        is_schedulable=not ecc_errors,
     )
 
 

@@ -48,7 +48,7 @@ def test_busy_npu_is_awaited_and_then_reported(show, monkeypatch, text, message)
 
 @pytest.mark.parametrize(
     ("text", "visible", "health"),
-    [(BUSY, "0", "ok"), (ASCEND_910B.format(health="Alarm"), "1", "failed"), ("dcmi failed", "1", "unknown")],
+    [(BUSY, "0", "ok"), (ASCEND_910B.format(health="Critical"), "1", "failed"), ("dcmi failed", "1", "unknown")],
     ids=["another NPU is busy", "fault", "no table"],
 )
 def test_a_rank_waits_only_for_the_users_of_its_npu(show, monkeypatch, text, visible, health) -> None:

@@ -20,7 +20,7 @@ ASCEND_950 = """\
 | 0      | Ascend950PR      | OK            | 187.1       46                0     / 0             |
 |        |                  | 0000:01:00.0  | 99          0    / 0          6620  / 131072        |
 +========+==================+===============+=====================================================+
-| 1      | Ascend950PR      | Alarm         | 197.9       48                0     / 0             |
+| 1      | Ascend950PR      | Critical      | 197.9       48                0     / 0             |
 |        |                  | NA            | 0           0                 6056  / 131072        |
 +========+==================+===============+=====================================================+
 | NPU ID                    | Process id    | Process name             | Process memory(MB)       |
@@ -69,7 +69,7 @@ def test_npu_tables_are_parsed(text, expected):
 def test_the_four_column_table_of_the_ascend_950_is_parsed():
     assert parse_npu_smi(ASCEND_950) == [
         DeviceStatus("npu", 0, "Ascend950PR", "25.7.rc1", "ok", "", 0.99, 6620 * MIB, 128 << 30, 46),
-        DeviceStatus("npu", 1, "Ascend950PR", "25.7.rc1", "failed", "Alarm", 0, 6056 * MIB, 128 << 30, 48),
+        DeviceStatus("npu", 1, "Ascend950PR", "25.7.rc1", "failed", "Critical", 0, 6056 * MIB, 128 << 30, 48),
     ]
 
 
@@ -77,6 +77,7 @@ def test_the_four_column_table_of_the_ascend_950_is_parsed():
 def test_the_permanent_alarm_of_a_310b_board_is_no_fault(status, health):
     [found] = parse_npu_smi(ASCEND_310B.format(health=status))
     assert (found.health, found.detail, found.memory_total) == (health, status, 15609 * MIB)
+    assert found.is_schedulable
 
 
 def test_an_npu_without_measurements_keeps_its_health():
@@ -85,9 +86,9 @@ def test_an_npu_without_measurements_keeps_its_health():
 
 
 def write_table(chips, cards):
-    """Return a table with these (card, names in the second row) and idle cards. Card 5 has an alarm."""
+    """Return a table with these (card, names in the second row) and idle cards. Card 5 has failed."""
     rows = [
-        f"| {card} 910B3 | {'Alarm' if card == 5 else 'OK'} | 99 50 0 / 0 |\n| {names} | 0000:0{card}:00.0 | 0 0 / 0 |"
+        f"| {card} 910B3 | {'Critical' if card == 5 else 'OK'} | 99 50 0/0 |\n| {names} | 0000:0{card}:00.0 | 0 0 / 0 |"
         for card, names in chips
     ]
     idle = [f"| No running processes found in NPU {card} |" for card in cards]
@@ -153,7 +154,7 @@ def test_gpu_health(line, index, health):
 def test_only_faults_quarantine_a_node(health):
     devices = tuple(parse_npu_smi(ASCEND_910B.format(health=health)))
     found = find_faulty_devices([Node("a", "a", {}, devices=devices), Node("b", "b", {})])
-    assert list(found) == (["a"] if health in ("Alarm", "Critical", "UNKNOWN") else [])
+    assert list(found) == (["a"] if health == "Critical" else [])
     assert all(has_code(why, "device_failed") and f"NPU 1 reports a fault: {health}" in why for why in found.values())
 
 
@@ -195,3 +196,79 @@ def test_a_hung_tool_is_killed_and_does_not_hide_other_devices(tools):
     assert telemetry._abandoned["npu-smi"].wait(10) == -9
     install_tool(tools, "npu-smi", ASCEND_910A)
     assert read_devices(["npu"])[0].health == "ok"
+
+
+def answer_health(arguments, status, codes):
+    """Return a shell command that answers only the health query with these arguments."""
+    text = f"\tHealth Status    : {status}\n\tError Code       : {codes}\n\tError Information : node id=80E18402"
+    return f'[ "$*" = "info -t health {arguments}" ] && echo "{text}" && exit'
+
+
+@pytest.mark.parametrize(
+    ("status", "codes", "expected"),
+    [
+        pytest.param("Alarm", "80E20207", ("warning", True), id="hot"),
+        pytest.param("Alarm", "80E18400 80E20207", ("warning", True), id="hot, and a minor fault"),
+        pytest.param("Alarm", "80E20207 80E18005", ("failed", True), id="hot, and needs a reset"),
+        pytest.param("Warning", "80818C00", ("failed", True), id="wrong results"),
+        pytest.param("Warning", "81078603", ("warning", False), id="link down"),
+        pytest.param("Alarm", "80BD8000", ("warning", False), id="repeat the work"),
+        pytest.param("Warning", "8C084E00", ("warning", False), id="reset when idle"),
+        pytest.param("Warning", "8FFFFFFF", ("warning", True), id="new minor code"),
+        pytest.param("Alarm", "8FFFFFFF", ("failed", True), id="new major code"),
+        pytest.param("Alarm", "NA", ("warning", False), id="no code"),
+        pytest.param("UNKNOWN", "NA", ("unknown", False), id="every query fails"),
+    ],
+)
+def test_npu_health_follows_the_fault_codes(tools, status, codes, expected):
+    install_tool(tools, "npu-smi", ASCEND_910B.format(health=status), before=answer_health("-i 1 -c 0", status, codes))
+    assert [(each.health, each.is_schedulable) for each in read_devices(["npu"])] == [("ok", True), expected]
+
+
+@pytest.mark.parametrize(
+    ("table", "arguments"),
+    [(ASCEND_A3, "-i 0 -c 1"), (ASCEND_310P, "-i 32 -c 0"), (ASCEND_950.replace("Critical", "OK"), "-i 1")],
+    ids=["A3", "310P", "950"],
+)
+def test_each_chip_is_queried_by_the_tools_own_numbers(tools, table, arguments):
+    answer = answer_health(arguments, "Warning", "80818C00")
+    install_tool(tools, "npu-smi", table.replace("OK", "Warning"), before=answer)
+    found = [(each.health, each.detail) for each in read_devices(["npu"])]
+    assert found == [("warning", "Warning"), ("failed", "Warning 80818C00")]
+
+
+@pytest.mark.parametrize(
+    ("kind", "failures", "wrong", "right"),
+    [
+        ("npu", 2, ASCEND_910A.replace("OK", "UNKNOWN"), "Health Status : OK\nError Code : NA"),
+        ("npu", 1, write_table([(0, "0")], [0, 1]), ASCEND_910B.format(health="OK")),
+        ("gpu", 1, "Unable to determine the device handle for GPU0: 0000:01:00.0: Unknown Error", A100),
+    ],
+    ids=["health", "omitted card", "GPU handle"],
+)
+def test_a_failed_query_is_repeated(tools, kind, failures, wrong, right):
+    fail = f'echo >> "$0.runs"; [ $(wc -l < "$0.runs") -le {failures} ] && echo "{wrong}" && exit'
+    install_tool(tools, telemetry.COMMANDS[kind][0], right, before=fail)
+    assert {(each.health, each.is_schedulable) for each in read_devices([kind])} == {("ok", True)}
+
+
+@pytest.mark.parametrize("files", [[], [0, 1]], ids=["no files", "files"])
+@pytest.mark.parametrize(
+    "table",
+    [ASCEND_910B.format(health="OK"), ASCEND_A3, ASCEND_310P, ASCEND_950.replace("Critical", "OK")],
+    ids=["910B", "A3", "310P", "950"],
+)
+def test_a_resetting_chip_has_failed_and_the_others_are_unchanged(table, files):
+    lines = table.splitlines()
+    first_rows = [line for line in lines if "OK" in line]
+    for resetting in ([0], [1], [0, 1]):
+        expected = parse_npu_smi(table, files)
+        for index in resetting:
+            expected[index] = DeviceStatus("npu", index, health="failed", detail=telemetry.OMITTED_NPU)
+        omitted = [first_rows[index] for index in resetting]
+        assert parse_npu_smi("\n".join(line for line in lines if line not in omitted), files) == expected
+
+
+def test_a_contained_ecc_error_only_keeps_new_ranks_away():
+    [found] = parse_nvidia_smi(f"{A100[:-1]}2")
+    assert (found.health, found.is_schedulable) == ("warning", False)
