@@ -8,17 +8,18 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import obstore
-from obstore.exceptions import GenericError, PreconditionError
+from obstore.exceptions import PreconditionError
 
 from workers.common.errors import ProgramError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason, parts_of
 from workers.common.storage.config import JobS3Config, Timeouts
 from workers.common.storage.s3 import S3Storage
 from workers.common.storage.s3_client import build_client, translate_errors
+from workers.common.storage.s3_listing import list_children, list_tree
+from workers.common.storage.s3_reads import read_body, request_range
 from workers.common.storage.threads import map_ahead
 from workers.tokens.stores import AccessDenied, Entry, FileChanged
 
-LISTING_PAGE = 1000
 CONCURRENT_LISTINGS = 16
 MESSAGE_CODES = {
     "s3_denied": "tokens_s3_denied",
@@ -39,6 +40,7 @@ class Bucket:
     def __init__(self, config: JobS3Config, timeouts: Timeouts) -> None:
         self.root = f"{config.url}/"
         self._config = config
+        self._timeouts = timeouts
         self._client = build_client(config, timeouts.transfer, timeouts.retry, timeouts.response)
         self._writer = S3Storage(config, timeouts)
 
@@ -56,32 +58,26 @@ class Bucket:
     def scan(self, key: str, enters: Callable[[str], bool]) -> list[Entry]:
         """See Store.scan."""
         with self._request(key):
-            listed = obstore.list_with_delimiter(self._client, key or None)
-        names = {prefix: prefix.rpartition("/")[2] for prefix in listed["common_prefixes"]}
+            objects, prefixes = list_children(self._client, self._config, self._timeouts, key)
+        names = {prefix: prefix.rpartition("/")[2] for prefix in prefixes}
         entered = [prefix for prefix, name in names.items() if enters(name) and not name.startswith(".")]
         below = chain.from_iterable(map_ahead(self._scan_tree, entered, CONCURRENT_LISTINGS))
-        entries = [*map(_describe, listed["objects"]), *below]
+        entries = [*map(_describe, objects), *below]
         # Consoles create an empty object for each folder, and obstore drops the slash at the end of its key.
         folders = {key, *names, *(str(folder) for entry in entries for folder in PurePosixPath(entry.key).parents)}
         return [entry for entry in entries if entry.size or entry.key not in folders]
 
     def _scan_tree(self, key: str) -> list[Entry]:
         with self._request(key):
-            return [
-                _describe(item) for page in obstore.list(self._client, key, chunk_size=LISTING_PAGE) for item in page
-            ]
+            return [*map(_describe, list_tree(self._client, self._config, self._timeouts, key))]
 
     def read_range(self, entry: Entry, offset: int, size: int) -> bytes:
         """See Store.read_range. The response is checked too, because a store may ignore If-Match."""
-        options: Any = {"range": (offset, offset + size)} | (
-            {"if_match": f'"{entry.version}"'} if entry.version else {}
-        )
         try:
-            with self._request(entry.key), _ignore_other_version():
-                response = obstore.get(self._client, entry.key, options=options)
-                found = _describe(response.meta)
-                if found.size == entry.size and entry.version in (found.version, ""):
-                    return response.bytes().to_bytes()
+            with self._request(entry.key), suppress(PreconditionError):
+                response = request_range(self._client, entry.key, offset, size, entry.version)
+                if response is not None and _is_unchanged(entry, _describe(response.meta)):
+                    return bytes(read_body(self._config, entry.key, response))
         except FileNotFoundError:
             raise FileChanged(Reason.of("tokens_file_missing", file=self.root + entry.key)) from None
         raise FileChanged(Reason.of("tokens_file_modified", file=self.root + entry.key))
@@ -120,15 +116,8 @@ class Bucket:
             raise (AccessDenied if is_denied else ProgramError)(why) from None
 
 
-@contextmanager
-def _ignore_other_version() -> Iterator[None]:
-    try:
-        yield
-    except PreconditionError:
-        return
-    except GenericError as error:
-        if "status code: 416" not in str(error):  # the range begins after the object's end
-            raise
+def _is_unchanged(entry: Entry, found: Entry) -> bool:
+    return found.size == entry.size and entry.version in (found.version, "")
 
 
 def _reword(error: Exception) -> Reason:

@@ -142,6 +142,7 @@ ERROR_SECTIONS = {
     "rollouts.json": "Rollouts",
     "rewards.json": "Reward functions",
     "storage.json": "Storage, uploaded data and export",
+    "responses.json": "Incomplete responses and copies of an object store",
     "requests.json": "Rejected API requests",
     "validation.json": "Invalid fields and spec warnings",
     "events.json": "Status and events",

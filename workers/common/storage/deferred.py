@@ -5,9 +5,11 @@ any checkpoint file, whichever comes first. Several processes may do so at once.
 """
 
 import json
+import time
 from collections.abc import Mapping
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.threads import map_ahead
 
@@ -18,6 +20,8 @@ CONCURRENT_COPIES = 8
 MAX_CONCURRENT_COPIES = 64
 COPY_WINDOW_BYTES = 8 << 30
 """More files are copied at once while they fit this. A slow store must finish each within the timeout of a request."""
+MISSING_FILE_SECONDS = 3600
+"""For this long after the submission, a missing file keeps its job from deleting checkpoint files."""
 
 
 def copy_files(storage: Storage, sources: Mapping[str, str], concurrency: int = CONCURRENT_COPIES) -> None:
@@ -42,15 +46,48 @@ def list_deferred(storage: Storage, *, source: str = "", target: str = "") -> li
 
 
 def complete_copies(storage: Storage, *, source: str = "", target: str = "") -> None:
-    """Make the deferred copies from one job, or to one. After an outage, the next call continues."""
+    """Make the deferred copies from one job, or to one. A record is deleted only when all of its copies are complete.
+
+    Raises StorageUnavailable if a file is missing, and the next call continues. With `source`, a lost file is
+    eventually skipped, so that the caller can delete the files that were copied. Its record stays in case it returns.
+    """
     for key in list_deferred(storage, source=source, target=target):
         if (data := storage.read(key)) is None:
             continue
         record = json.loads(data)
-        try:
-            copy_files(storage, record["files"], record["concurrency"])
-        except (StorageUnavailable, StorageRefused):
+        files = record["files"]
+        results = map_ahead(lambda item: _complete_copy(storage, *item), files.items(), record["concurrency"])
+        missing = [file for file, is_copied in zip(files.values(), results, strict=True) if not is_copied]
+        if not missing:
+            storage.delete(key)
+            continue
+        is_abandoned = storage.size(key) is None
+        may_skip = is_abandoned or (bool(source) and _are_lost(storage, key, missing))
+        if not may_skip:
+            raise StorageUnavailable(Reason.of("copy_source_missing", job=key.rpartition("/")[2], key=missing[0]))
+
+
+def _complete_copy(storage: Storage, target: str, source: str) -> bool:
+    """Copy a file, and compare the sizes. Return False if both the file and its copy are missing."""
+    try:
+        storage.copy(source, target)
+    except (StorageUnavailable, StorageRefused):
+        raise
+    except StorageError:
+        if storage.size(source) is not None:
             raise
-        except StorageError:
-            pass  # a file is gone: another process has finished first, or the new job's ranks will report the loss
-        storage.delete(key)
+    if (size := storage.size(source)) is None:
+        return storage.size(target) is not None  # Muster deletes a source only after this comparison
+    if storage.size(target) != size:  # `copy` keeps whatever an earlier attempt has left
+        storage.upload(target, storage.read_stream(source, 0, size), size, overwrite=True)
+        if storage.size(target) != size:
+            raise StorageUnavailable(Reason.of("copy_incomplete", source=source, target=target, size=size))
+    return True
+
+
+def _are_lost(storage: Storage, record: str, missing: list[str]) -> bool:
+    """Return whether the wait has ended and listings lack the files too, so that deleting their folders spares them."""
+    folders = {key.rpartition("/")[0] for key in (record, *missing)}
+    modified = {item.key: item.modified for folder in folders for item in storage.scan(folder)}
+    has_waited = record in modified and time.time() - modified[record] >= MISSING_FILE_SECONDS
+    return has_waited and modified.keys().isdisjoint(missing)

@@ -1,19 +1,22 @@
 """Server-side copies of large objects, and removal of incomplete multipart uploads, which listings do not show.
 
-obstore can do neither, so this module uses botocore. Ranks never call it and need not have botocore.
+obstore can do neither, so this module uses botocore. Ranks need botocore only to list a store without ListObjectsV2.
 """
 
 import math
 import os
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
+from urllib.parse import urlsplit
 
-from workers.common.storage.config import S3Config, Timeouts
+from workers.common.errors import StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.config import JobS3Config, S3Config, Timeouts, read_proxies
 from workers.common.storage.s3_errors import RequestFailure, classify_failure
 from workers.common.storage.threads import map_ahead
 
@@ -31,6 +34,7 @@ def copy_in_parts(config: S3Config, timeouts: Timeouts, source: str, target: str
     prefix = f"{config.prefix}/" if config.prefix else ""
     origin = {"Bucket": config.bucket, "Key": prefix + source}
     upload = {"Bucket": config.bucket, "Key": prefix + target}
+    url = f"{config.url}/{target}"
     part_bytes = max(COPY_PART_BYTES, math.ceil(size / MAX_PARTS))
     # The response to a part begins only when it has been copied.
     with connect(config, replace(timeouts, response=timeouts.transfer)) as client:
@@ -40,15 +44,22 @@ def copy_in_parts(config: S3Config, timeouts: Timeouts, source: str, target: str
             number = begin // part_bytes + 1
             span = f"bytes={begin}-{min(begin + part_bytes, size) - 1}"
             response = client.upload_part_copy(**upload, PartNumber=number, CopySource=origin, CopySourceRange=span)
-            return {"PartNumber": number, "ETag": response["CopyPartResult"]["ETag"]}
+            return {"PartNumber": number, "ETag": _require_etag(response.get("CopyPartResult", {}), url)}
 
         try:
             parts = [*map_ahead(copy_part, range(0, size, part_bytes), CONCURRENT_COPY_PARTS)]
-            client.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+            _require_etag(client.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}), url)
         except Exception:
             with suppress(client.exceptions.NoSuchUpload):
                 client.abort_multipart_upload(**upload)
             raise
+
+
+def _require_etag(result: Mapping[str, str], url: str) -> str:
+    """Return a result's ETag. A store sends status 200 before it does the work, so only the ETag means success."""
+    if not result.get("ETag"):
+        raise StorageUnavailable(Reason.of("s3_write_unconfirmed", url=url))
+    return result["ETag"]
 
 
 def abort_uploads(config: S3Config, timeouts: Timeouts, prefix: str, before: datetime | None = None) -> None:
@@ -77,6 +88,7 @@ def _abort_if_older(client: Any, bucket: str, upload: dict[str, Any], before: da
 def connect(config: S3Config, timeouts: Timeouts) -> Iterator[Any]:
     """Yield a botocore client, and translate its errors."""
     from botocore.exceptions import BotoCoreError, ClientError
+    from botocore.parsers import ResponseParserError
 
     try:
         with tempfile.NamedTemporaryFile("w", suffix=".pem") as authority:
@@ -91,11 +103,26 @@ def connect(config: S3Config, timeouts: Timeouts) -> Iterator[Any]:
         code = error.response.get("Error", {}).get("Code", "")
         failure = RequestFailure(f"{error.operation_name}: {status} ({code})", status, code)
         raise classify_failure(config, config.url, failure) from None
+    except ResponseParserError:  # its text quotes the response, which may contain the access key
+        raise classify_failure(config, config.url, RequestFailure("the response is not valid XML")) from None
     except BotoCoreError as error:
         raise classify_failure(config, config.url, RequestFailure(str(error))) from None
 
 
+def _select_proxies(config: S3Config) -> dict[str, str]:
+    """Return the store's proxy by scheme. botocore would read a rank's variables, which are its job's."""
+    from urllib.request import proxy_bypass_environment  # type: ignore[attr-defined]
+
+    variables = sorted(read_proxies(config, os.environ).items())  # lowercase names take precedence
+    proxies = {name.lower().removesuffix("_proxy"): value for name, value in variables}
+    host = urlsplit(config.endpoint).netloc or f"s3.{config.region}.amazonaws.com"
+    if proxy_bypass_environment(host, proxies):
+        return {}
+    return {scheme: proxies[scheme] for scheme in ("http", "https") if scheme in proxies}
+
+
 def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> Any:
+    from botocore import UNSIGNED
     from botocore.config import Config
     from botocore.session import Session
 
@@ -103,12 +130,14 @@ def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> A
         # Ignore ~/.aws and the variables that would select a profile or send metrics.
         fixed = {"profile": None, "config_file": os.devnull, "credentials_file": os.devnull, "csm_enabled": False}
         _SESSIONS[config.url] = Session({name: (None, None, value, None) for name, value in fixed.items()})
+    is_public = isinstance(config, JobS3Config) and config.is_public
     options = Config(
+        signature_version=UNSIGNED if is_public else None,  # without keys, signing would ask the metadata address
         connect_timeout=timeouts.response,
         read_timeout=timeouts.response,
         retries={"mode": "standard", "total_max_attempts": MAX_ATTEMPTS},
         s3={"addressing_style": "virtual" if config.virtual_hosted else "path"},
-        proxies={} if config.is_loopback else None,
+        proxies=_select_proxies(config),
         defaults_mode="legacy",  # "auto" asks the metadata address for the region
         ignore_configured_endpoint_urls=True,
     )

@@ -55,6 +55,7 @@ def verify_storage(storage: Storage, root: str) -> None:
     except StorageRefused:
         with suppress(StorageError):  # the first failure names the cause
             storage.delete_tree(folder)
+            storage.delete(key)  # the listing may omit it
         raise
     storage.delete_tree(folder)
     storage.remove_staging(folder)
@@ -76,14 +77,20 @@ def _run_probe(probe: Probe, storage: Storage, key: str) -> str:
     """Return why a probe failed, or an empty string."""
     try:
         return "" if probe(storage, key) else Reason.of("s3_wrong_content")
-    except StorageUnavailable:
-        raise
     except StorageError as error:
-        return Reason.from_error(error)
+        why = Reason.from_error(error)
+        is_outage = isinstance(error, StorageUnavailable) and kind_of(why) != "s3_copy_unconfirmed"
+        if is_outage:
+            raise
+        return why
 
 
 def _probe_missing_key(storage: Storage, key: str) -> bool:
     return storage.size(f"{key}-missing") is None and storage.read(f"{key}-missing") is None
+
+
+def _probe_listing(storage: Storage, key: str) -> bool:
+    return key in storage.list(key.rpartition("/")[0])
 
 
 def _probe_multipart_upload(storage: Storage, key: str) -> bool:
@@ -104,6 +111,7 @@ def _probe_copy(storage: Storage, key: str) -> bool:
 
 PROBES: tuple[tuple[Probe, str], ...] = (
     (_probe_missing_key, "s3_no_missing_key"),
+    (_probe_listing, "s3_no_listing"),
     (_probe_multipart_upload, "s3_no_multipart"),
     (_probe_range_read, "s3_no_range_read"),
     (_probe_copy, "s3_no_copy"),

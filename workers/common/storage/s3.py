@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, GenericError
+from obstore.exceptions import AlreadyExistsError
 from obstore.store import S3Store
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
@@ -23,6 +23,8 @@ from workers.common.storage.etags import PartDigests
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
 from workers.common.storage.multipart import MAX_PARTS, abort_uploads, copy_in_parts
 from workers.common.storage.s3_client import build_client, translate_errors
+from workers.common.storage.s3_listing import list_tree
+from workers.common.storage.s3_reads import read_body, request_range
 from workers.common.storage.threads import feed_consumer, map_ahead
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ SMALL_PUT_BYTES = 256 << 10
 """Larger puts get the timeout of a transfer."""
 MAX_SERVER_COPY_BYTES = 4 << 30
 """S3 copies at most 5 GB in one request."""
+MAX_COPY_ATTEMPTS = 3
 MAX_DELETE_KEYS = 1000
 MAX_CLIENTS = 4
 """One client for each combination: with and without a response timeout, and a vendor's put-if-absent header."""
@@ -213,33 +216,47 @@ class S3Storage:
         except FileNotFoundError:  # a cleanup has aborted the upload
             why = "404 Not Found (NoSuchUpload)"
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
-        return result["e_tag"] or ""
+        if not result["e_tag"]:
+            raise StorageUnavailable(Reason.of("s3_write_unconfirmed", url=f"{self.config.url}/{key}"))
+        return result["e_tag"]
 
     def copy(self, source: str, target: str) -> None:
-        """See Storage.copy. The store copies the bytes."""
+        """See Storage.copy. The store copies the bytes, and may fail after status 200, so the target is checked."""
         if self.size(target) is not None:
             return
-        size = self.size(source)
-        if size is not None and size > MAX_SERVER_COPY_BYTES:
+        for _ in range(MAX_COPY_ATTEMPTS):
+            if (size := self.size(source)) is None:
+                raise self._report_missing(source, 1)
+            self._request_copy(source, target, size)
+            if (copied := self.size(target)) is None:
+                continue
+            if copied != size:  # a later call would accept this object
+                self.upload(target, self.read_stream(source, 0, size), size, overwrite=True)
+            return
+        url = f"{self.config.url}/{target}"
+        raise StorageUnavailable(Reason.of("s3_copy_unconfirmed", source=source, url=url, attempts=MAX_COPY_ATTEMPTS))
+
+    def _request_copy(self, source: str, target: str, size: int) -> None:
+        if size > MAX_SERVER_COPY_BYTES:
             try:
                 copy_in_parts(self.config, self._timeouts, source, target, size)
             except StorageRefused:  # the store may lack UploadPartCopy; any other cause is raised again
                 self.upload(target, self.read_stream(source, 0, size), size, overwrite=False)
             return
-        if size is not None:
-            with suppress(FileNotFoundError), translate_errors(self.config, target):
+        try:
+            with translate_errors(self.config, target):
                 obstore.copy(self._select_client(is_upload=True), source, target)
-                return
-        raise self._report_missing(source, size or 1)
+        except FileNotFoundError:
+            raise self._report_missing(source, size or 1) from None
 
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
         with suppress(FileNotFoundError), translate_errors(self.config, key):
-            return obstore.get(self._client, _check_key(key)).bytes().to_bytes()
+            return bytes(read_body(self.config, key, obstore.get(self._client, _check_key(key))))
         return None
 
     def read_prefix(self, key: str, size: int) -> bytes | None:
-        """See Storage.read_prefix. This is one request."""
+        """See Storage.read_prefix. This is one request, or two if the store does not serve a range beyond the end."""
         data = self._fetch_range(key, 0, size)
         return None if data is None else bytes(data)
 
@@ -271,14 +288,10 @@ class S3Storage:
         return data
 
     def _fetch_range(self, key: str, offset: int, size: int) -> memoryview | None:
-        """Return the part of a range that exists, or None if the object is missing."""
+        """Return the body of `request_range`, or None if it has no result or the object is missing."""
         with suppress(FileNotFoundError), translate_errors(self.config, key):
-            try:
-                return memoryview(obstore.get_range(self._client, _check_key(key), start=offset, length=size))
-            except GenericError as error:
-                if "status code: 416" not in str(error):
-                    raise
-                return memoryview(b"")
+            if (response := request_range(self._client, _check_key(key), offset, size)) is not None:
+                return read_body(self.config, key, response)
         return None
 
     def _report_missing(self, key: str, size: int) -> StorageError:
@@ -304,10 +317,10 @@ class S3Storage:
 
     def scan(self, prefix: str) -> Iterator[StoredObject]:
         """See Storage.scan. The parts of incomplete multipart uploads are not included."""
+        folder = _check_key(prefix.removesuffix("/")) if prefix else ""
         with translate_errors(self.config, prefix):
-            for page in obstore.list(self._client, _check_key(prefix.removesuffix("/")) if prefix else None):
-                for item in page:
-                    yield StoredObject(item["path"], item["size"], None, item["last_modified"].timestamp())
+            for item in list_tree(self._client, self.config, self._timeouts, folder):
+                yield StoredObject(item["path"], item["size"], None, item["last_modified"].timestamp())
 
     def delete(self, key: str) -> None:
         """See Storage.delete."""
@@ -316,10 +329,21 @@ class S3Storage:
 
     def delete_tree(self, prefix: str) -> None:
         """See Storage.delete_tree."""
-        keys = iter([item.key for item in self.scan(_check_key(prefix))])
+        objects = [*self.scan(_check_key(prefix))]
+        keys = (item.key for item in objects)
         while batch := [*islice(keys, MAX_DELETE_KEYS)]:
-            with translate_errors(self.config, prefix):
+            with suppress(FileNotFoundError), translate_errors(self.config, prefix):
                 obstore.delete(self._client, batch)
+        if objects:
+            self._confirm_deletion(prefix, set(objects))
+
+    def _confirm_deletion(self, prefix: str, deleted: set[StoredObject]) -> None:
+        """Raise StorageUnavailable if an object remains. obstore counts a key that the response omits as deleted."""
+        for item in self.scan(prefix):
+            if item not in deleted:  # it was written meanwhile
+                continue
+            if self.size(item.key) is not None:  # otherwise it is a console's folder, or the listing is outdated
+                raise StorageUnavailable(Reason.of("s3_delete_unconfirmed", url=f"{self.config.url}/{item.key}"))
 
     def remove_staging(self, prefix: str) -> None:
         """See Storage.remove_staging."""
