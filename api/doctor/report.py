@@ -62,6 +62,8 @@ class Report:
     planned: list[str] = field(default_factory=list)
     """The names of the requested checks."""
     results: list[Result] = field(default_factory=list)
+    warnings: list[Result] = field(default_factory=list)
+    """Crashes after complete checks. The verdict names them, but does not depend on them."""
     measurements: list[Measurement] = field(default_factory=list)
     hashes: list[tuple[str, str, str, str]] = field(default_factory=list)
     """Each finished job's program, name, layouts and final weights. The jobs of one program must have one hash."""
@@ -77,7 +79,7 @@ class Report:
         return self.is_complete and all(result.passed is not False for result in self.results)
 
     def describe_verdict(self, localize: Callable[[str], str] = str) -> str:
-        """Return the verdict, the counts and the limits of the run."""
+        """Return the verdict, the counts, the warnings and the limits of the run."""
         failed = [result.name for result in self.results if result.passed is False]
         passed = sum(result.passed is True for result in self.results)
         skipped = sum(result.passed is None for result in self.results)
@@ -89,6 +91,7 @@ class Report:
         finished = {result.name for result in self.results}
         if missing := [name for name in self.planned if name not in finished]:
             sentences.append(Reason.of("acceptance_unfinished", names=", ".join(missing)))
+        sentences += [warning.text for warning in self.warnings]
         return " ".join(map(localize, [*sentences, *self.limits]))
 
     def render(self) -> str:
@@ -108,7 +111,7 @@ class Report:
             for each in self.results
         ]
         lines += self._render_table("Checks", ("Result", "Check", "Seconds", "Details"), checks)
-        for result in self.results:
+        for result in [*self.results, *self.warnings]:
             log = self._anonymize(result.log)[-MAX_LOG_CHARACTERS:].strip()
             if log:
                 fence = "```" + max(re.findall("`+", log), key=len, default="")  # longer than any fence in the log

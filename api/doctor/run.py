@@ -28,7 +28,7 @@ from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated, npu_lacks_bf16
-from workers.common.wire.findings import parse_findings, resolve_exit_code
+from workers.common.wire.findings import parse_findings, split_exit_codes
 from workers.common.wire.hccl import HcclStatus
 
 CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
@@ -38,6 +38,8 @@ REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOM
 EMULATED_DRIVER = "emulator"
 """A word in the driver version of tests/cann."""
 LOG_LINES = 60
+CHECKS_BY_STEP = {"team": "isolation", "speed": "kernels"}
+"""The other steps of `device_check` have the names of their checks."""
 SERVICE_CPUS = 8
 """Logical CPUs of the private service, so that only the devices limit the number of ranks."""
 
@@ -222,7 +224,14 @@ class AcceptanceRun:
         code, output, errors = run_module(
             command, self._env | variables | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
         )
-        return resolve_exit_code(code, output), output, "\n".join(errors.splitlines()[-LOG_LINES:])
+        log = "\n".join(errors.splitlines()[-LOG_LINES:])
+        code, late_codes = split_exit_codes(code, output)
+        name = CHECKS_BY_STEP.get(step, step)
+        for late in dict.fromkeys(late_codes):
+            self._report.warnings.append(
+                Result(name, True, Reason.of("doctor_late_crash", check=name, code=late), log=log)
+            )
+        return code, output, log
 
     def _check_python(self) -> str:
         code, output, log = self._run_tool("inventory", Path.cwd(), self._request.python)

@@ -24,7 +24,7 @@ from workers.common.local_spec import assign_device
 from workers.common.messages.reason import Reason
 from workers.common.mindspore_versions import describe_untested
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, is_simulated, read_cann_version
-from workers.common.wire.findings import parse_findings, resolve_exit_code, write_finding
+from workers.common.wire.findings import parse_findings, split_exit_codes, write_finding, write_late_exit
 from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import exceeds_idle_memory, find_users, list_device_files, list_visible
@@ -157,11 +157,14 @@ def explain_team_failure(node: NodeIsolation, kind: DeviceKind, device: str, pyt
 
 
 def _list_failures(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
-    """Return the failed findings of the step `compute`, and pass on its log if there are any."""
+    """Return the failed findings of the step `compute`. Pass on a crash after its end, and the log of either."""
     failures = {name: text for name, passed, text in parse_findings(done.stdout) if passed is False}
-    if resolve_exit_code(done.returncode, done.stdout) and not failures:
-        failures["exit"] = f"exited with code {done.returncode}"
-    if failures:
+    code, late_codes = split_exit_codes(done.returncode, done.stdout)
+    if code and not failures:
+        failures["exit"] = f"exited with code {code}"
+    for late in late_codes:
+        write_late_exit(late)
+    if failures or late_codes:
         sys.stderr.write(done.stderr)
     return failures
 

@@ -15,7 +15,7 @@ from api.doctor.report import Report, Result
 from api.doctor.training import TOLERANCES, check_learning, compare_losses, compare_results
 from tests.messages import pattern
 from workers.common.wire.devices import DeviceStatus
-from workers.common.wire.findings import write_end, write_finding
+from workers.common.wire.findings import split_exit_codes, write_end, write_finding
 from workers.host.telemetry import DeviceUsage
 from workers.tools import device_check
 from workers.tools.device_check import explain_missing_hccl, find_obstacles
@@ -86,12 +86,14 @@ def test_a_crash_is_blamed_on_isolation_only_before_the_end_of_the_check(monkeyp
     if is_complete:
         write_finding("matmul", True, "deterministic")
         write_end()
-    crashed = subprocess.CompletedProcess([], -11, capsys.readouterr().out, "")
+    crashed = subprocess.CompletedProcess([], -11, capsys.readouterr().out, "the stack")
     monkeypatch.setattr(device_check, "run_as_team", lambda *arguments: crashed)
     monkeypatch.setattr(subprocess, "run", lambda command, **options: subprocess.CompletedProcess([], 0, "", ""))
     why = device_check.explain_team_failure(None, "npu", "0", "python")
     assert bool(why) != is_complete
     assert ("code -11" in why) != is_complete
+    output, log = capsys.readouterr()
+    assert (split_exit_codes(0, output), log) == ((0, [-11] if is_complete else []), "the stack")
 
 
 def test_an_interrupted_run_names_its_unfinished_checks():

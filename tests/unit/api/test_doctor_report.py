@@ -22,7 +22,7 @@ from tests.acceptance import Outcome
 from tests.eventually import eventually
 from tests.messages import has_code
 from workers.common.messages.reason import MESSAGES, Reason
-from workers.common.wire.findings import END
+from workers.common.wire.findings import END, LATE_EXIT
 
 ENVIRONMENT = {
     "HF_TOKEN": "plain-s3cr3t",
@@ -117,6 +117,25 @@ def test_a_mistake_in_the_setup_of_the_npus_fails_the_device_check(doctor):
 def test_a_crash_fails_a_check_only_before_its_end(doctor, end, code):
     ended, _ = doctor("operators", lambda: (-11, print_findings(("matmul", True, "deterministic")) + end, ""))
     assert ended.code == code
+
+
+@pytest.mark.parametrize(
+    ("check", "code", "output", "warned"),
+    [
+        ("internals", -11, END, "internals"),
+        ("operators", -11, END, "operators"),
+        ("throughput", -11, END, "kernels"),
+        ("isolation", 0, f"{LATE_EXIT}-11", "isolation"),
+        ("operators", 0, END, None),
+    ],
+)
+def test_a_crash_after_the_end_of_a_check_is_a_warning(doctor, monkeypatch, check, code, output, warned):  # noqa: PLR0913, PLR0917
+    monkeypatch.setattr("api.doctor.isolation.check_isolation", lambda settings: None)
+    ended, terminal = doctor(check, lambda *tasks: (code, time_tasks(*tasks)[1] + output, "the stack"))
+    assert ended.rows[warned or check][0] == "ok"
+    assert ("the stack" in ended.report) == bool(warned)
+    for text in (ended.report, " ".join(terminal.split())):
+        assert bool(has_code(text, "doctor_late_crash", check=warned or check)) == bool(warned)
 
 
 def test_versions_and_what_a_traceback_needs_are_kept(doctor):
