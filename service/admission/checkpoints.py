@@ -4,7 +4,9 @@ from workers.common.spec.model import StartFrom
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
-from workers.common.storage.verifying import find
+from workers.common.storage.verifying import Report, find
+
+MAX_VERIFIED_BYTES = 64 << 20
 
 
 def list_checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
@@ -14,10 +16,12 @@ def list_checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
     return [by_step[step] for step in sorted(by_step)]
 
 
-def find_start(storage: Storage, start: StartFrom) -> Checkpoint | None:
+def find_start(storage: Storage, start: StartFrom, report: Report) -> Checkpoint | None:
     """Return the intact checkpoint that `start` names, or None.
 
-    Only the file sizes are checked. The new job's ranks verify the checksums when they load the tensors.
+    Of a large one, only the file sizes are checked. The new job's ranks verify its checksums when they load it.
     """
     complete_copies(storage, target=start.job)  # it may be a branch that has not started
-    return find(storage, start.job, start.step, must_read=lambda piece: False)
+    found = find(storage, start.job, start.step, must_read=lambda piece: False, report=report)
+    is_small = found is not None and sum(piece["size"] for piece in found.manifest["pieces"]) <= MAX_VERIFIED_BYTES
+    return find(storage, start.job, start.step, report=report) if is_small else found

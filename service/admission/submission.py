@@ -1,10 +1,10 @@
 """Admission checks for a submitted job: its team, spec, code bundle, uploaded data, devices and source checkpoint.
 
-The checks are read-only and report all errors together.
+The checks report all errors together. They change nothing, except to mark a damaged checkpoint.
 """
 
 from collections.abc import Callable, Iterator
-from functools import cache
+from functools import cache, partial
 
 from service.admission.checkpoints import find_start
 from service.admission.sizing import check_replica_size, check_script_devices, find_device_conflicts
@@ -111,7 +111,7 @@ def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], ba
     source = back.queries.heads([start.job]).get(start.job)
     if source is None or not can_see(source.team):
         return field_error("start_from.job", start.job, Reason.of("resume_job_unknown"))
-    checkpoint = find_start(back.storage, start)
+    checkpoint = find_start(back.storage, start, partial(back.cleanup.checkpoints.mark, start.job))
     text = Reason.of("resume_no_checkpoint", job=start.job)
     if start.step == "best":
         text = Reason.of("resume_no_best", job=start.job)

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from api.finetune.report import Report
+from service.admission import checkpoints
 from tests.messages import has_code
 from tests.unit.api import test_everyday_commands
 from tests.unit.api.test_deletion import delete, end
@@ -324,10 +325,12 @@ def test_an_extension_keeps_its_interval_and_the_start_of_its_cooldown_or_warns(
     assert describe(cooldown=50)[2] is None
 
 
-def test_only_the_sizes_of_a_checkpoint_are_checked_while_the_client_waits(bench, tmp_path):
+def test_only_the_sizes_of_a_large_checkpoint_are_checked_while_the_client_waits(bench, monkeypatch, tmp_path):
     job = create_parent(bench)
     (tmp_path / f"storage/jobs/{job}/saves/400/piece").write_bytes(b"other")
     (tmp_path / f"storage/jobs/{job}/saves/800/piece").write_bytes(b"cut")
+    assert "resume_no_checkpoint" in refuse(bench, job, step=400, cooldown=1)
+    monkeypatch.setattr(checkpoints, "MAX_VERIFIED_BYTES", 4)
     [copied] = read_lineage(bench.storage, branch(bench, job, step=400, cooldown=1)["id"])
     assert (type(copied), copied.step) == (Checkpoint, 400)
     assert "resume_no_checkpoint" in refuse(bench, job, step=800, cooldown=1)

@@ -12,12 +12,13 @@ import sqlalchemy as sa
 from service.controller.retention import Retention
 from service.controller.storage_tasks import InlineExecutor
 from service.store import tables as t
+from tests.messages import pattern
 from tests.s3_server import FaultProxy, run_moto
 from tests.unit.api.bench import SPEC
 from tests.unit.api.ended_jobs import clean_up_after, end, execute, submit
 from tests.unit.api.test_object_storage import use_bucket
 from tests.unit.workers.test_streaming import flip_last_bit
-from workers.common.errors import RestoreError, StorageError, StorageUnavailable
+from workers.common.errors import StorageError, StorageUnavailable
 from workers.common.storage import lineage
 from workers.common.storage.backends import open_storage
 from workers.common.storage.checkpoint import Save, Saver
@@ -81,6 +82,11 @@ def save(bench, job, step, storage=None):
     return lineage.read_lineage(bench.storage, job)[-1]
 
 
+def damage_shard(bench, checkpoint):
+    keys = [piece["key"] for piece in checkpoint.manifest["pieces"]]
+    flip_last_bit(bench.storage, next(key for key in keys if "/saves/" in key))
+
+
 def apply_retention(bench, job):
     """Run the controller's retention, and return the steps of the remaining checkpoints."""
     stores = bench.lead()
@@ -108,24 +114,21 @@ def prune(bench, job):
     return [entry.step for entry in lineage.read_summaries(bench.storage, job) if isinstance(entry, lineage.Checkpoint)]
 
 
-def test_a_retention_rule_reads_no_tensor(bench, folder):
+def test_a_retention_rule_reads_only_the_last_checkpoint_once(bench, folder):
     job = submit(bench)
     for step in (1, 2):
         save(bench, job, step)
     folder.bytes_read = 0
     assert prune(bench, job) == [2]
-    assert 0 < folder.bytes_read < MAX_METADATA_BYTES
+    assert STATE_BYTES <= folder.bytes_read < STATE_BYTES + MAX_METADATA_BYTES
 
 
 @pytest.mark.parametrize(("later", "steps"), [((), [2, 3]), ((4,), [4])])
-def test_a_retention_rule_keeps_the_checkpoint_to_which_the_last_start_fell_back(bench, later, steps):
+def test_a_retention_rule_keeps_the_latest_intact_checkpoint(bench, later, steps):
     job = submit(bench)
-    for step in (1, 2, 3):
+    for step in (1, 2):
         save(bench, job, step)
-    row = {"state": "ENDED", "hosts": [], "why": "", "planned_at": bench.now, "secret": "", "addresses": []}
-    row |= {"seconds": {}, "ended_at": bench.now}
-    seal = lineage.seal(bench.storage, job, 1, 3)
-    execute(bench, sa.insert(t.generations).values(job=job, number=1, seal=seal.number, from_step=2, **row))
+    damage_shard(bench, save(bench, job, 3))
     for step in later:
         save(bench, job, step)
     assert prune(bench, job) == steps
@@ -206,6 +209,7 @@ def test_a_rank_reads_back_only_a_file_whose_etag_is_not_its_md5(bench, bucket, 
 
 @pytest.mark.parametrize("step", [1, None])
 def test_a_job_starts_from_a_checkpoint_whose_tensors_the_api_does_not_read(bench, counter, monkeypatch, step):
+    monkeypatch.setattr("service.admission.checkpoints.MAX_VERIFIED_BYTES", STATE_BYTES - 1)
     monkeypatch.setattr("workers.common.storage.s3.MAX_SERVER_COPY_BYTES", 1000 if step else STATE_BYTES)
     source = submit(bench)
     save(bench, source, 1)
@@ -298,10 +302,45 @@ def test_a_copy_is_not_deferred_after_its_source_is_deleted(bench, deferring):
     assert bench.storage.list("copies") == []
 
 
-def test_a_lost_source_does_not_keep_the_job_from_reporting_it(bench, deferring):
+def lose_source_file(bench):
+    """Submit a branch, and remove a file that it needs. Return both jobs and a function that restores the file."""
     bench.storage.is_remote = True
     source, job = submit_branch(bench)
-    bench.storage.delete_tree(lineage.frozen_folder(source))
+    key = lineage.read_lineage(bench.storage, source)[-1].manifest["pieces"][0]["key"]
+    content = bench.storage.read(key)
+    bench.storage.delete(key)
+    return source, job, lambda: bench.storage.put(key, content)
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_branch_waits_for_a_missing_source_file_until_it_returns(bench, deferring, monkeypatch, has_waited):
+    source, job, restore = lose_source_file(bench)
+    shards = bench.storage.list(f"jobs/{source}/saves")
+    with pytest.raises(StorageUnavailable, match=pattern("copy_source_missing")):
+        lineage.abandon(bench.storage, source)
+    assert bench.storage.list(f"jobs/{source}/saves") == shards != []
+    if has_waited:
+        monkeypatch.setattr("workers.common.storage.deferred.MISSING_FILE_SECONDS", 0)
+        lineage.abandon(bench.storage, source)
+        assert bench.storage.list(f"jobs/{source}") == []
+    with pytest.raises(StorageUnavailable, match=pattern("copy_source_missing")):
+        complete_copies(bench.storage, target=job)
+    restore()
     complete_copies(bench.storage, target=job)
-    with pytest.raises(RestoreError):
-        load_newest(bench.storage, job, 2)
+    np.testing.assert_equal(load_newest(bench.storage, job, 2).tensors, STATE)
+    assert bench.storage.list("copies") == []
+
+
+def test_deleting_a_branch_ends_the_wait_for_its_source_file(bench, deferring):
+    source, job, _ = lose_source_file(bench)
+    lineage.abandon(bench.storage, job)
+    lineage.abandon(bench.storage, source)
+    assert bench.storage.list("copies") == bench.storage.list("jobs") == []
+
+
+def test_a_job_starts_from_the_latest_small_checkpoint_that_is_intact(bench):
+    source = submit(bench)
+    save(bench, source, 1)
+    damage_shard(bench, save(bench, source, 2))
+    job = submit(bench, start_from={"job": source})
+    assert [entry.step for entry in lineage.read_summaries(bench.storage, job)] == [1]
