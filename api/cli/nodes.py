@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from api.cli import parsers
-from api.cli.render import device_rows, node_row
+from api.cli.render import device_rows, node_row, penalty_rows
 from api.cli.shell import AsJson, add_group, app, connect, out, show, subcommand
 from api.client import NodeWish
 
@@ -13,6 +13,7 @@ node_app = add_group("node", "List, drain, cordon or uncordon nodes.")
 
 NODE_COLUMNS = "name id is_alive closed total ranks types class labels"
 DEVICE_COLUMNS = "node device model health utilization memory temperature hccl"
+PENALTY_COLUMNS = "node penalty jobs until reason"
 Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `muster node list`")]
 Reason = Annotated[str, typer.Option(help="reason to show in `muster node list`")]
 
@@ -20,7 +21,7 @@ Reason = Annotated[str, typer.Option(help="reason to show in `muster node list`"
 @subcommand(app, "nodes", hidden=True)
 @subcommand(node_app, "list")
 def list_nodes(as_json: AsJson = False) -> None:
-    """List cluster nodes. The `cordon_reason` column shows why a node accepts no new ranks."""
+    """List nodes, their quarantines and their exclusions by jobs. `cordon_reason` shows why one takes no new ranks."""
     _show_nodes(connect().nodes(), as_json)
 
 
@@ -68,3 +69,6 @@ def _show_nodes(nodes: list[Any], as_json: bool) -> None:
     if devices := [row for node in nodes for row in device_rows(node)]:
         out.print()
         show(devices, DEVICE_COLUMNS)
+    if penalties := [row for node in nodes for row in penalty_rows(node)]:
+        out.print()
+        show(penalties, PENALTY_COLUMNS)

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from api.responses import TERMINAL_PHASES
 from workers.common.jobfolder.command import is_tokenizing
-from workers.common.messages.reason import Reason, error_code
+from workers.common.messages.reason import Reason, abridge, error_code
 from workers.common.spec.errors import format_errors
 
 Json = Any
@@ -111,6 +111,18 @@ def node_row(node: Json) -> Json:
 
 def _abbreviate_class(label: str) -> str:
     return ".".join(digest[:4] for digest in label.split("."))
+
+
+def penalty_rows(node: Json) -> Iterator[Json]:
+    """Format a node's quarantines and exclusions as table rows."""
+    for penalty in node.get("penalties", ()):  # older servers omit them
+        yield {
+            "node": node["name"],
+            "penalty": penalty["kind"],
+            "jobs": abridge(penalty["jobs"], MAX_JOBS_NAMED) or None,
+            "until": penalty["until"] or "uncordoned",
+            "reason": penalty["reason"],
+        }
 
 
 def device_rows(node: Json) -> Iterator[Json]:

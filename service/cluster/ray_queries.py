@@ -52,7 +52,11 @@ def read_drain_notices() -> dict[str, Notice]:
     # Ray has no public function for this.
     deadlines: dict[str, int] = ray._private.state.state.get_draining_nodes()
     return {
-        node: Notice(Reason.of("node_told"), datetime.fromtimestamp(deadline_ms / 1000, UTC) if deadline_ms else None)
+        node: Notice(
+            Reason.of("node_told"),
+            datetime.fromtimestamp(deadline_ms / 1000, UTC) if deadline_ms else None,
+            is_from_ray=True,
+        )
         for node, deadline_ms in deadlines.items()
     }
 

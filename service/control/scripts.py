@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.health.failure import Cause, find_causes, select_most_severe
-from service.control.health.hang import describe_hang
+from service.control.health.failure import Cause, diagnose_hang, find_causes, select_most_severe
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.lifecycle.exclusions import excuse_node_faults
@@ -73,10 +72,7 @@ def _find_deadlock(draft: Draft) -> dict[int, Cause]:
         draft.generation = replace(draft.live, symptom_at=since)
     if since is None or draft.awaits(since + timedelta(seconds=draft.job.spec.limits.step)):
         return {}
-    return {
-        number: Cause("HANG", describe_hang(members.index(number), each), each.step, each.stack)
-        for number, each in stuck.items()
-    }
+    return {number: diagnose_hang(members.index(number), each) for number, each in stuck.items()}
 
 
 def _list_stop_reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:

@@ -1,5 +1,7 @@
 """Node health monitoring: applies cordons, and quarantines nodes based on health checks, devices and rank failures."""
 
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 import structlog
@@ -7,23 +9,34 @@ import structlog
 from service.clock import IntervalTimer
 from service.control.health.node_faults import find_refused_device
 from service.control.health.nodes import (
+    DEVICE_RECOVERY,
+    MISCOMPUTES,
+    OUTVOTED,
     QUARANTINE,
     QUARANTINE_DURATION,
     SLOW_THRESHOLDS,
+    UNREACHABLE,
     Cordon,
-    HostOutcome,
     apply_cordons,
     close_mismatched,
     find_audited_nodes,
-    find_failing_nodes,
     find_faulty_devices,
-    find_miscomputing_nodes,
-    find_suspects,
     find_unhealthy_nodes,
+    renew_device_quarantines,
+)
+from service.control.health.witnesses import (
+    MIN_JOBS_AFFECTED,
+    Witness,
+    group_crashes,
+    has_progressed_without,
+    is_refuted,
+    limit_quarantines,
+    propose_for_audit,
+    propose_for_crashes,
 )
 from service.control.policies.stragglers import find_stragglers, has_lasted
 from service.control.state.job import Snapshot
-from service.control.state.observation import Capacity, Reporting, Seen
+from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.store.cordons import CordonStore
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Health
@@ -49,6 +62,7 @@ class NodeMonitor:
         """By node. A job would use up its retries before the next poll of the devices."""
         self._is_convicted: dict[tuple[str, str], bool | None] = {}
         """By job and suspected node: whether the job's next passed audit ran without the node. None until it passes."""
+        self._crashes: dict[str, list[Witness]] = {}
         self._straggler_timers: dict[str, IntervalTimer] = {}
         self._slow_since: dict[str, dict[str, datetime]] = {}
         """By job and node."""
@@ -57,8 +71,12 @@ class NodeMonitor:
         """Return the nodes with their cordons applied. Raises StoreUnavailable if the database is unavailable."""
         capacity = Capacity(close_mismatched(capacity.nodes, is_isolated=self._is_isolated))
         if self._health_timer.begin_if_due(now):
-            self._quarantine_unhealthy(capacity, now)
-        return Capacity(apply_cordons(capacity.nodes, self._store.list_active(), now))
+            self._review_nodes({node.id: node for node in capacity.nodes if node.is_alive}, now)
+        return Capacity(apply_cordons(map(self._add_crashes, capacity.nodes), self._store.list_active(), now))
+
+    def _add_crashes(self, node: Node) -> Node:
+        witnesses = self._crashes.get(node.id)
+        return replace(node, crashed_jobs=frozenset(each.job for each in witnesses)) if witnesses else node
 
     def invalidate(self) -> None:
         """Make the next refresh evaluate the health of the nodes."""
@@ -85,12 +103,6 @@ class NodeMonitor:
             if audited := find_audited_nodes(snapshot):
                 self._is_convicted[job, node] = node not in audited
                 self.invalidate()
-
-    def _find_convicted(self, outcomes: tuple[HostOutcome, ...]) -> dict[str, Reason]:
-        self._is_convicted = {suspect: self._is_convicted.get(suspect) for suspect in find_suspects(outcomes)}
-        convicted = (suspect for suspect, is_convicted in self._is_convicted.items() if is_convicted)
-        outvoted = {node: Reason.of("outvoted_node", job=job) for job, node in convicted}
-        return outvoted | find_miscomputing_nodes(outcomes)
 
     def record_health_checks(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
@@ -122,31 +134,75 @@ class NodeMonitor:
         for part in (self._recorded, self._straggler_timers, self._slow_since):
             part.pop(job, None)
 
-    def _quarantine_unhealthy(self, capacity: Capacity, now: datetime) -> None:
+    def _review_nodes(self, alive: Mapping[str, Node], now: datetime) -> None:
+        """Extend, end and begin quarantines."""
+        cordons = self._store.list_active()
+        witnesses = self._store.list_witnesses(now, {job for item in cordons for job in item.jobs})
+        self._healths = {node: health for node, health in self._healths.items() if node in alive}
+        self._last = {node: health for node, health in self._last.items() if node in alive}
+        self._crashes = group_crashes(witnesses.values())
+        suspects = ((each.job, node) for each in witnesses.values() for node in each.list_recent(OUTVOTED))
+        self._is_convicted = {suspect: self._is_convicted.get(suspect) for suspect in suspects}
+        renewed = {item.id: item for item in renew_device_quarantines(cordons, alive, now)}
+        current = [renewed.get(item.id, item) for item in cordons]
+        ended = [item for item in current if item.has_expired(now) or is_refuted(item, witnesses)]
+        if renewed or ended:
+            self._store.revise(renewed.values(), ended, self._term, now)
+        if ended:
+            log.info("quarantines ended", nodes={item.name: item.why for item in ended})
+        self._quarantine_unhealthy(alive, [item for item in current if item not in ended], witnesses.values(), now)
+
+    def _quarantine_unhealthy(
+        self, alive: Mapping[str, Node], cordons: Collection[Cordon], witnesses: Collection[Witness], now: datetime
+    ) -> None:
         """Quarantine unhealthy nodes, unless none would remain, which suggests that the nodes are not the cause.
 
         A device's own fault report leaves no such doubt, and jobs should wait instead of failing on it.
         """
-        nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
-        alive = {node.id: node for node in nodes if node.is_alive}
-        self._healths = {node: health for node, health in self._healths.items() if node in alive}
-        self._last = {node: health for node, health in self._last.items() if node in alive}
-        outcomes = self._store.list_host_outcomes(now)
-        convicted = self._find_convicted(outcomes)
-        unhealthy = find_failing_nodes(outcomes) | find_unhealthy_nodes(self._healths) | convicted
-        new = [alive[node] for node in unhealthy if node in alive and not alive[node].closed]
-        if len(new) >= sum(node.is_schedulable for node in alive.values()):
+        usable = {node.id: node for node in apply_cordons(alive.values(), cordons, now) if not node.closed}
+        proposed = (
+            *self._propose_for_audits(usable, witnesses),
+            *self._propose_for_health(usable, witnesses, now),
+            *self._propose_for_crashes(usable, now),
+        )
+        names = {node.name for node in alive.values()}
+        new = limit_quarantines(proposed, (item for item in cordons if item.name in names))
+        if len(new) >= sum(node.is_schedulable for node in usable.values()):
             new = []
-        usable = {node.id: node for node in alive.values() if not node.closed}
-        faulty = {node: fault for node, fault in self._refused_devices.items() if node in usable}
-        faulty |= find_faulty_devices(usable.values())
-        new = [node for node in new if node.id not in faulty] + [alive[node] for node in faulty]
-        unhealthy |= faulty
+        new += self._propose_for_devices(usable, now)
         if new:
-            ends = {node.id: None if node.id in convicted else now + QUARANTINE_DURATION for node in new}
-            cordons = [Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], ends[node.id]) for node in new]
-            self._store.add(cordons, self._term, now)
-            log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
-            # Discard the measurements behind the quarantine, so that only new ones count afterwards.
-            self._healths = {node: health for node, health in self._healths.items() if node not in unhealthy}
+            self._store.add(new, self._term, now)
+            log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in new})
+        for cordon in new:  # only new measurements count after a quarantine
+            self._healths.pop(cordon.node, None)
         self._refused_devices = {}
+
+    def _propose_for_audits(self, usable: Mapping[str, Node], witnesses: Collection[Witness]) -> Iterator[Cordon]:
+        for witness in witnesses:
+            outvoted = (node for node in witness.list_recent(OUTVOTED) if self._is_convicted[witness.job, node])
+            convicted = dict.fromkeys(outvoted, Reason.of("outvoted_node"))
+            convicted |= dict.fromkeys(witness.list_recent(MISCOMPUTES), Reason.of("miscomputing_node"))
+            for node, why in sorted(convicted.items()):
+                if node in usable and not witness.has_cleared(node):
+                    yield propose_for_audit(usable[node], witness, why)
+
+    def _propose_for_health(
+        self, usable: Mapping[str, Node], witnesses: Collection[Witness], now: datetime
+    ) -> Iterator[Cordon]:
+        away = {node: Reason.of("unreachable_node") for each in witnesses for node in each.list_recent(UNREACHABLE)}
+        for node, why in (away | find_unhealthy_nodes(self._healths)).items():
+            if node in usable:
+                yield Cordon(node, usable[node].name, QUARANTINE, why, now + QUARANTINE_DURATION, "health")
+
+    def _propose_for_crashes(self, usable: Mapping[str, Node], now: datetime) -> Iterator[Cordon]:
+        for node, crashed in self._crashes.items():
+            if node not in usable or len(crashed) < MIN_JOBS_AFFECTED:
+                continue
+            cured = [each for each in crashed if has_progressed_without(self._store.load_history(each.job), node, now)]
+            if len(cured) >= MIN_JOBS_AFFECTED:
+                yield propose_for_crashes(usable[node], cured, now)
+
+    def _propose_for_devices(self, usable: Mapping[str, Node], now: datetime) -> Iterator[Cordon]:
+        for node, why in (self._refused_devices | find_faulty_devices(usable.values())).items():
+            if node in usable:
+                yield Cordon(node, usable[node].name, QUARANTINE, why, now + DEVICE_RECOVERY, "device")

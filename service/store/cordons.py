@@ -1,19 +1,22 @@
 """Persistence of node cordons, drains and quarantines, and the query for the rank failures behind a quarantine."""
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.health.nodes import CORDON, DRAIN, MISCOMPUTES, QUARANTINE, RELEASE, Cordon, HostOutcome
+from service.control.health.failure import CORRUPTION
+from service.control.health.nodes import CORDON, DRAIN, MISCOMPUTES, QUARANTINE, RELEASE, Cordon
+from service.control.health.witnesses import History, Loss, Witness
 from service.control.state.job import OVER
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import writing_as_leader
-from service.store.repository import Repository, lock_job
-from service.store.rows import columns_of, message_from
+from service.store.repository import Repository, load_generations, lock_job
+from service.store.rows import columns_of, host_from, message_from, suspicions_from
 from workers.common.messages.reason import Reason
 
 LOSS_WINDOW = timedelta(hours=1)
@@ -28,10 +31,7 @@ class CordonStore(Repository):
     def list_active(self) -> tuple[Cordon, ...]:
         """Return the cordons that have not been lifted, the oldest first."""
         with reading(self._engine) as connection:
-            rows = connection.execute(ACTIVE_CORDONS).mappings()
-            return tuple(
-                Cordon(row["node"], row["name"], row["kind"], message_from(row, "why"), row["by"]) for row in rows
-            )
+            return load_cordons(connection)
 
     def close(self, node: str, why: str, now: datetime, by: datetime | None = None, *, is_left: bool = False) -> None:
         """Cordon a node or, with `is_left`, drain it by the deadline `by`. Raises NotFound for an unknown node."""
@@ -63,25 +63,60 @@ class CordonStore(Repository):
             for item in cordons:
                 connection.execute(sa.delete(t.cordons).filter_by(node=item.node, kind=item.kind))
 
-    def list_host_outcomes(self, now: datetime) -> tuple[HostOutcome, ...]:
-        """Return the outcomes on each node of all jobs that lost a host within the last hour.
+    def revise(self, renewed: Iterable[Cordon], ended: Iterable[Cordon], term: int, now: datetime) -> None:
+        """Extend and end quarantines. One that ends early is lifted, so that the failures behind it stop counting."""
+        with writing_as_leader(self._engine, term) as connection:
+            for item in renewed:
+                values = columns_of("why", item.why) | {"by": item.by}
+                connection.execute(sa.update(t.cordons).filter_by(id=item.id).values(values))
+            for item in ended:
+                change = sa.delete(t.cordons) if item.has_expired(now) else sa.update(t.cordons).values(lifted=now)
+                connection.execute(change.filter_by(id=item.id, lifted=None))
 
-        Losses before a node's last cordon was lifted do not count, nor do those that a drill may have caused.
-        """
-        lifted = sa.select(t.cordons.c.node, sa.func.max(t.cordons.c.lifted).label("at")).group_by(t.cordons.c.node)
-        since = lifted.subquery()
-        is_drill_target = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
-        has_no_drill = t.hosts.c.job.not_in(sa.select(t.drills.c.job))
-        is_real = has_no_drill | ((t.hosts.c.fault == MISCOMPUTES) & ~is_drill_target)
-        recent = sa.select(t.hosts.c.job).where(t.hosts.c.lost_at > now - LOSS_WINDOW).distinct()
-        wanted = sa.select(t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault, t.hosts.c.lost_at, since.c.at)
-        wanted = wanted.select_from(t.hosts.outerjoin(since, since.c.node == t.hosts.c.node))
+    def list_witnesses(self, now: datetime, others: Collection[str] = ()) -> dict[str, Witness]:
+        """Return the jobs that lost a host within the last hour, and `others`, by id."""
+        recent = sa.select(t.hosts.c.job).where(t.hosts.c.lost_at > now - LOSS_WINDOW)
+        ids = sa.union(recent, sa.select(t.jobs.c.id).where(t.jobs.c.id.in_(list(others))))
+        columns = *t.jobs.c["id", "owner", "suspicions"], t.jobs.c.failure["kind"].as_string()
         with reading(self._engine) as connection:
-            rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent), is_real).distinct()).all()
-        return tuple(
-            HostOutcome(row.job, row.node, row.fault if _counts_against_node(row.lost_at, row.at, now) else "")
-            for row in rows
-        )
+            rows = connection.execute(sa.select(*columns).where(t.jobs.c.id.in_(ids)).order_by(t.jobs.c.id)).all()
+            losses = _load_losses(connection, t.hosts.c.job.in_(ids), now) if rows else {}
+        return {
+            job: Witness(job, owner, tuple(losses[job]), suspicions_from(suspicions), failure == CORRUPTION)
+            for job, owner, suspicions, failure in rows
+        }
+
+    def load_history(self, job: str) -> History:
+        """Return a job's history, which is empty if the job was deleted."""
+        with reading(self._engine) as connection:
+            hosts = list(map(host_from, connection.execute(sa.select(t.hosts).filter_by(job=job)).mappings()))
+            step = connection.scalar(sa.select(t.jobs.c.step).filter_by(id=job))
+            return History(hosts, load_generations(connection, [job])[job], step or 0)
+
+
+def load_cordons(connection: Connection) -> tuple[Cordon, ...]:
+    """Return the cordons that have not been lifted, the oldest first."""
+    cordons = []
+    for row in connection.execute(ACTIVE_CORDONS).mappings():
+        values = {name: row[name] for name in Cordon.__slots__}
+        values |= {"why": message_from(row, "why"), "jobs": tuple(row["jobs"])}
+        cordons.append(Cordon(**values))
+    return tuple(cordons)
+
+
+def _load_losses(connection: Connection, is_wanted: sa.ColumnElement[bool], now: datetime) -> dict[str, list[Loss]]:
+    """Return the losses of some hosts by job, except for those that a drill may have caused."""
+    lifted = sa.select(t.cordons.c.node, sa.func.max(t.cordons.c.lifted).label("at")).group_by(t.cordons.c.node)
+    lifted_at = {row.node: row.at for row in connection.execute(lifted)}
+    is_drill_target = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
+    has_no_drill = t.hosts.c.job.not_in(sa.select(t.drills.c.job))
+    is_real = has_no_drill | ((t.hosts.c.fault == MISCOMPUTES) & ~is_drill_target)
+    keys = t.hosts.c["job", "node", "fault"]
+    wanted = sa.select(*keys, sa.func.max(t.hosts.c.lost_at)).where(is_wanted, t.hosts.c.fault != "", is_real)
+    losses = defaultdict(list)
+    for job, node, fault, lost_at in connection.execute(wanted.group_by(*keys)):
+        losses[job].append(Loss(node, fault, _counts_against_node(lost_at, lifted_at.get(node), now)))
+    return losses
 
 
 def _counts_against_node(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
@@ -109,7 +144,7 @@ def _resolve_node(connection: Connection, node: str) -> tuple[str, str]:
 
 
 def _add(connection: Connection, cordon: Cordon, now: datetime) -> None:
-    values = {name: getattr(cordon, name) for name in Cordon.__slots__}
+    values = {name: getattr(cordon, name) for name in Cordon.__slots__ if name != "id"}
     connection.execute(sa.insert(t.cordons).values(at=now, **(values | columns_of("why", cordon.why))))
 
 

@@ -13,7 +13,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.health.failure import is_excused
+from service.control.health.failure import was_excused
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.goodput import find_disruptions, measure_generations
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, PastFailure, Phase, Snapshot
@@ -304,7 +304,7 @@ def _load(
     failures = tuple(
         PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause, highest_step)
         for item, highest_step in zip(loaded, highest_steps, strict=True)
-        if item.outcome in FAILURES and item.number not in drilled and not is_excused(item.cause)
+        if item.outcome in FAILURES and item.number not in drilled and not was_excused(item.cause)
     )
     last = loaded[-1].number if loaded else 0
     previous_live = next((item for item in reversed(loaded) if item.number < row["generation"] and item.live_at), None)

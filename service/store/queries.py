@@ -22,6 +22,7 @@ from service.store.last_events import CONFORMANCE, SUSPENSION, TROUBLE_PARTS, wi
 from service.store.listing import Listing, build_filters, find_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_names, find_points, split_non_finite
+from service.store.penalties import load_penalties
 from service.store.relatives import find_relatives
 from service.store.repository import Repository, Rows, load_discarded_steps, load_generations
 from service.store.rows import STORED_DEFAULTS, columns_of, job_from, layout_from, message_from, spec_in_layout
@@ -243,12 +244,14 @@ class Queries(Repository):
             return _map_hosts_to_ranks(hosts, {row.number: row.generation for row in connection.execute(launched)})
 
     def nodes(self, teams: Collection[str] | None = None) -> Rows:
-        """Return the cluster's nodes as last seen, with their ranks and jobs. Jobs outside `teams` are anonymized."""
+        """Return the nodes as last seen, with their ranks, jobs and penalties. Jobs outside `teams` are anonymized."""
         wanted = sa.select(t.nodes)
         with reading(self._engine) as connection:
             jobs = jobs_by_node(connection)
             rows = [dict(row) for row in connection.execute(wanted.order_by(t.nodes.c.name, t.nodes.c.id)).mappings()]
+            penalties = load_penalties(connection, rows, teams)
         for row in rows:
+            row["penalties"] = penalties[row["id"]]
             used = row.pop("usage") or {}
             row["jobs"] = [
                 item | dict(zip(("cpu", "memory"), used.get(item["job"], (None, None)), strict=True))

@@ -4,12 +4,22 @@ Fields and columns have the same names, except for HOST_COLUMNS. Only enums, tup
 A message uses two columns: one for its text, and one for its code and arguments.
 """
 
-from dataclasses import astuple, fields, replace
+from dataclasses import asdict, astuple, fields, replace
 from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from service.control.state.job import Exclusion, Generation, GenerationState, Host, HostState, Job, Phase, StepTime
+from service.control.state.job import (
+    Exclusion,
+    Generation,
+    GenerationState,
+    Host,
+    HostState,
+    Job,
+    Phase,
+    StepTime,
+    Suspicion,
+)
 from workers.common.messages.reason import Reason, parts_of
 from workers.common.spec.model import JobSpec, Layout
 
@@ -64,7 +74,8 @@ def job_from(row: Any) -> Job:
     values |= {name: message_from(row, name) for name in ("reason", "trouble")}
     values["desired_leaving"] = tuple(row["desired_leaving"])
     values["step_times"] = tuple(StepTime(*item) for item in row["step_times"])
-    values["exclusions"] = tuple(map(_load_exclusion, row["exclusions"]))
+    values["exclusions"] = tuple(map(exclusion_from, row["exclusions"]))
+    values["suspicions"] = suspicions_from(row["suspicions"])
     values["ending"] = Phase(row["ending"]) if row["ending"] else None
     for name in ("desired_layout", "refused_layout"):
         values[name] = None if row[name] is None else Layout.model_validate(row[name])
@@ -83,6 +94,7 @@ def row_of_job(job: Job) -> Row:
     values |= {"layout": job.spec.layout.model_dump(mode="json"), "whole_layout": full_layout}
     values |= columns_of("reason", job.reason) | {"step_times": [astuple(item) for item in job.step_times]}
     values["exclusions"] = list(map(_dump_exclusion, job.exclusions))
+    values["suspicions"] = list(map(asdict, job.suspicions))
     return values | {"phase": job.phase.value, "ending": job.ending.value if job.ending else None}
 
 
@@ -91,7 +103,13 @@ def _dump_exclusion(exclusion: Exclusion) -> Row:
     return _dump_fields(exclusion) | converted | columns_of("why", exclusion.why)
 
 
-def _load_exclusion(item: Row) -> Exclusion:
+def suspicions_from(column: list[Row]) -> tuple[Suspicion, ...]:
+    """Deserialize a job's suspicions."""
+    return tuple(Suspicion(**(item | {"nodes": tuple(item["nodes"])})) for item in column)
+
+
+def exclusion_from(item: Row) -> Exclusion:
+    """Deserialize one of a job's exclusions."""
     values = {field.name: item[field.name] for field in fields(Exclusion)}
     values |= {"nodes": tuple(item["nodes"]), "since": datetime.fromisoformat(item["since"])}
     return Exclusion(**(values | {"why": message_from(item, "why")}))

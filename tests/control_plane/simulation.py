@@ -29,6 +29,7 @@ from service.store.teams import TeamStore
 from tests.builders import put_team, spec
 from tests.control_plane.autoscaled import autoscaling
 from tests.control_plane.bad_nodes import bad_nodes
+from tests.control_plane.buggy_jobs import buggy_jobs, passing_alarms
 from tests.control_plane.database_failures import database_failures
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
@@ -251,10 +252,10 @@ def databases() -> Iterator[Path]:
 
 
 SPECIAL_KINDS = (
-    (lone_losses, upgrading),
+    (lone_losses, upgrading, passing_alarms),
     (leftovers, bad_nodes),
     (choosing, database_failures),
-    (sharing,),
+    (sharing, buggy_jobs),
 )
 """The kinds of schedule that follow the random one, by the remainder of the seed."""
 KINDS = {kind.__name__: kind for kind in (anything, autoscaling, *chain.from_iterable(SPECIAL_KINDS))}

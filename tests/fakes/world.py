@@ -442,13 +442,13 @@ class World:
 
     def _fail_audit(self, group: list[FakeHost], step: int) -> bool:
         """Fail all ranks if some load other samples, and return whether they do."""
-        hosts = ", ".join(str(host.order.work.host) for host in group if self.bad.get(host.order.node) == "samples")
+        hosts = tuple(host.order.work.host for host in group if self.bad.get(host.order.node) == "samples")
         if not hosts:
             return False
         what = Reason.of("audit_gradients", step=step + 1)
-        why = Reason.of("corruption_samples", what=what, ranks="?", hosts=hosts, trusted=step)
+        why = Reason.of("corruption_samples", what=what, ranks="?", hosts="?", trusted=step)
         for host in group:
-            host.update_report(state="failed", failure=Failure("corruption", why, "", step))
+            host.update_report(state="failed", failure=Failure("corruption", why, "", step, other_samples_hosts=hosts))
         return True
 
     def _commit(self, plan: Plan, group: list[FakeHost], step: int) -> None:

@@ -57,12 +57,21 @@ class BadStep(ProgramError):
 
 
 class Corruption(WorkerError):
-    """Two computations of the same work differ. States after step `trusted` are void, and `hosts` are faulty."""
+    """Two computations of the same work differ. States after step `trusted` are void. See `Failure` for the hosts."""
 
-    def __init__(self, why: str, trusted: int, hosts: tuple[int, ...] = ()) -> None:
+    def __init__(
+        self,
+        why: str,
+        trusted: int,
+        hosts: tuple[int, ...] = (),
+        outvoted_hosts: tuple[int, ...] = (),
+        other_samples_hosts: tuple[int, ...] = (),
+    ) -> None:
         super().__init__(why)
         self.trusted = trusted
         self.hosts = hosts
+        self.outvoted_hosts = outvoted_hosts
+        self.other_samples_hosts = other_samples_hosts
 
 
 class DivergenceError(WorkerError):

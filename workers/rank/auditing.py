@@ -188,12 +188,14 @@ class Auditor(Hook):
         hosts = tuple(self._generation.plan.members[rank].host for rank in attribution.ranks)
         facts = {"what": what, "ranks": ", ".join(map(str, attribution.ranks)), "hosts": ", ".join(map(str, hosts))}
         if attribution.has_other_samples:
-            return Corruption(Reason.of("corruption_samples", trusted=trusted, **facts), trusted)
+            why = Reason.of("corruption_samples", trusted=trusted, **facts)
+            return Corruption(why, trusted, other_samples_hosts=hosts)
         if not attribution.is_permanent:
             return Corruption(Reason.of("corruption_transient", trusted=trusted, **facts), trusted)
         # A rank that has not yet agreed with these peers may differ in its Python state, rather than in its hardware.
         if rank_state.work.audit and not self._has_passed:
-            return Corruption(Reason.of("corruption_suspected", trusted=trusted, **facts), trusted)
+            why = Reason.of("corruption_suspected", trusted=trusted, **facts)
+            return Corruption(why, trusted, outvoted_hosts=hosts)
         return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 
 

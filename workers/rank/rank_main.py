@@ -187,7 +187,8 @@ def classify_error(error: WorkerError) -> str:
 
 def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
     if isinstance(error, Corruption):
-        return Failure("corruption", Reason.from_error(error), "", error.trusted, error.hosts)
+        named = error.hosts, error.outvoted_hosts, error.other_samples_hosts
+        return Failure("corruption", Reason.from_error(error), "", error.trusted, *named)
     if isinstance(error, WorkerError):
         kind = classify_error(error)
     elif channel.report.state == "importing":

@@ -16,7 +16,11 @@ Node = Annotated[str, Path(max_length=200, description="node id, name or id pref
 
 @router.get("/v1/nodes")
 def nodes(back: Back, caller: Caller) -> Rows:
-    """List cluster nodes, as last reported by the controller. Other teams' jobs are summed without an id."""
+    """List cluster nodes, as last reported by the controller. Other teams' jobs are summed without an id.
+
+    A node's `penalties` each have a `kind` (quarantine or exclusion), a `reason`, the `jobs` that caused it, and the
+    time `until` which it lasts (null: until the node is uncordoned). Other teams' jobs and their reasons are omitted.
+    """
     return Rows(items=back.queries.nodes(caller.visible_teams))
 
 

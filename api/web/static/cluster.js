@@ -75,12 +75,21 @@ function nodeButton({ id, name, closed, closed_parts: parts, is_alive: isAlive }
   return made;
 }
 
+/** Show a quarantine or an exclusion with its end. The card already has the reason for which the node is closed. */
+function penaltyNote({ closed }, { kind, jobs, until, reason, reason_parts: parts }) {
+  const links = jobs.flatMap((job) => [" · ", el("a", { href: siteUrl(`/jobs/${job}`) }, job)]);
+  const why = closed.endsWith(reason) ? [] : [" · ", translateMessage(reason, parts)];
+  return el("p", { className: "why" },
+    el("small", {}, words[`node_${kind}_until`], " ", until ? timestamp(until) : words.node_until_uncordoned, ...links, ...why));
+}
+
 function card(node) {
   const state = !node.is_alive ? "gone" : node.closed ? "closed" : "open";
   const jobs = node.jobs.length ? el("ul", {}, ...node.jobs.map(jobUsage)) : el("p", { className: "hint" }, words.node_free);
   return el("section", { className: "card node", "data-key": node.id },
     el("div", { className: "head" }, el("h2", { title: node.id }, nameOf(node)), el("span", { className: `pill ${state}` }, words[`node_${state}`])),
-    node.closed ? el("p", { className: "why" }, translateMessage(node.closed, node.closed_parts)) : null, labelList(node),
+    node.closed ? el("p", { className: "why" }, translateMessage(node.closed, node.closed_parts)) : null,
+    ...(node.penalties ?? []).map((penalty) => penaltyNote(node, penalty)), labelList(node),
     ...(node.is_alive ? [...Object.keys(node.total).sort().map((name) => resourceGauge(node, name)), deviceList(node), jobs] : []), nodeButton(node));
 }
 

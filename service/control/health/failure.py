@@ -9,12 +9,13 @@ from datetime import timedelta
 from typing import assert_never
 
 from service.control.health.hang import describe_hang, find_hung_ranks
+from service.control.health.reported import AuditedHosts, read_audited_hosts
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.membership import quote_losses
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from workers.common.messages.reason import Reason, identify, kind_of, kinds_in, walk
+from workers.common.messages.reason import Reason, identify, kind_of, kinds_in
 from workers.common.spec.model import Backoff, JobSpec
-from workers.common.wire.reports import Exit, Failure, RankReport
+from workers.common.wire.reports import Exit, Failure, RankReport, Stuck
 
 DONE = ("finished", "stopped")
 REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezvous": "RENDEZVOUS"}
@@ -30,9 +31,11 @@ ATTRIBUTED_KINDS = {
 CORRUPTION = "CORRUPTION"
 """A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
 EXCUSED = "node_fault"
-"""Message code of a failure that an excluded node explains. It counts against no retry budget."""
+RETESTED = "node_retested"
+"""The message codes with which a failure is stored if it counts against no retry budget."""
+NO_HOSTS = AuditedHosts()
 EXTERNAL_SIGNALS = (9, 15)
-EXTERNAL_HANGS = ("hangs_stopped", "hangs_silent", "hangs_idle")
+EXTERNAL_HANGS = ("stopped", "silent", "idle")
 MEMORY_BACKOFF = Backoff(initial=5)
 """Memory pressure rarely clears within a second, and each retry uses up budget."""
 STALLED_CRASH_BUDGET = 10
@@ -50,30 +53,21 @@ class Cause:
     traceback: str = ""
     is_final: bool = False
     """Whether a retry would fail the same way."""
-    faulty_hosts: tuple[int, ...] = ()
-
-    @property
-    def outvoted_hosts(self) -> list[int]:
-        """The hosts that failed their first audit. A controller of 0.3.0 would quarantine `faulty_hosts` at once."""
-        return self.list_named_hosts("corruption_suspected")
-
-    def list_named_hosts(self, code: str) -> list[int]:
-        """Return the hosts that a failed audit names in a message with this code."""
-        if self.kind != CORRUPTION:
-            return []
-        messages = (message for message in walk(self.text.parts) if message["kind"] == code)
-        names = (name for message in messages for name in str(message["values"].get("hosts")).split(", "))
-        return [int(name) for name in names if name.isdecimal()]
+    audited: AuditedHosts = NO_HOSTS
+    may_be_external: bool = False
+    """Whether a crash or hang may have an external cause, even if it repeats at the same step."""
+    is_excused: bool = False
+    """Whether it counts against no retry budget."""
 
 
-def excuse(cause: Cause) -> Cause:
-    """Return a failure as one that an excluded node explains."""
-    return replace(cause, text=Reason.of(EXCUSED, why=cause.text), is_final=False)
+def excuse(cause: Cause, code: str = EXCUSED) -> Cause:
+    """Return a failure as one that a node explains."""
+    return replace(cause, text=Reason.of(code, why=cause.text), is_final=False, is_excused=True)
 
 
-def is_excused(text: str) -> bool:
-    """Return whether a failure with this text counts against no retry budget."""
-    return kind_of(text) == EXCUSED
+def was_excused(stored: str) -> bool:
+    """Return `Cause.is_excused` for the stored cause of a generation."""
+    return kind_of(stored) in (EXCUSED, RETESTED)
 
 
 def find_causes(
@@ -95,10 +89,13 @@ def find_causes(
     failures = {number: cause for number, cause in causes.items() if cause is not None}
     alive = [number for number in members if number not in failures]
     hung = find_hung_ranks(generation, alive, seen, holders or members, can_retry=can_retry_hang)
-    return failures | {
-        number: Cause("HANG", describe_hang(rank(number), stuck), stuck.step, stuck.stack)
-        for number, stuck in hung.items()
-    }
+    return failures | {number: diagnose_hang(rank(number), stuck) for number, stuck in hung.items()}
+
+
+def diagnose_hang(rank: int, stuck: Stuck) -> Cause:
+    """Return the cause for a hung rank. One that saves may be waiting for the storage."""
+    may_be_external = stuck.how in EXTERNAL_HANGS or stuck.phase == "save"
+    return Cause("HANG", describe_hang(rank, stuck), stuck.step, stuck.stack, may_be_external=may_be_external)
 
 
 def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
@@ -144,7 +141,7 @@ def _diagnose_host(rank: int, number: int, seen: Seen, was_ready: bool) -> Cause
             return Cause("MEMORY", Reason.of("node_full", rank=rank, why=Reason.recognize(why)), -1)
         case Dead(why, node_lost, _):
             kind = "NODE_LOST" if node_lost else "RANK_CRASH"
-            return Cause(kind, Reason.of("host_gone", rank=rank, why=Reason.recognize(why)), -1)
+            return Cause(kind, Reason.of("host_gone", rank=rank, why=Reason.recognize(why)), -1, may_be_external=True)
         case Unknown() if was_ready:
             return Cause("NODE_LOST", Reason.of("host_unknown", rank=rank), -1)
         case Unknown() | Starting():
@@ -156,7 +153,7 @@ def _diagnose_host(rank: int, number: int, seen: Seen, was_ready: bool) -> Cause
 def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
     failure = report.failure
     if failure is not None and failure.kind == "corruption":  # all ranks report it, so it names the faulty ones
-        return Cause(CORRUPTION, Reason.recognize(failure.summary), failure.step, faulty_hosts=failure.faulty_hosts)
+        return Cause(CORRUPTION, Reason.recognize(failure.summary), failure.step, audited=read_audited_hosts(failure))
     if failure is not None:
         kind = _classify_report(failure)
         cannot_fit = kind == "MEMORY" and failure.kind == "user"  # it happened before the first step
@@ -170,7 +167,8 @@ def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | N
         how = Reason.of("by_signal", number=end.signal)
     if end.out_of_memory:
         return Cause("MEMORY", Reason.of("out_of_memory", rank=rank, how=how), report.applied, end.tail)
-    return Cause("RANK_CRASH", Reason.of("crashed", rank=rank, how=how), report.applied, end.tail)
+    text = Reason.of("crashed", rank=rank, how=how)
+    return Cause("RANK_CRASH", text, report.applied, end.tail, may_be_external=end.signal in EXTERNAL_SIGNALS)
 
 
 def _classify_report(failure: Failure) -> str:
@@ -185,26 +183,15 @@ def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
     at_same_step = [item for item in past if item.step == cause.step and cause.step >= 0]
     is_same = any(identify(item.cause, rank=None) == identify(cause.text, rank=None) for item in at_same_step)
     if cause.kind == "STEP":
-        return Cause("USER", cause.text, cause.step, cause.traceback, is_final=is_same)
+        return replace(cause, kind="USER", is_final=is_same)
     if cause.kind == STRANDED:
-        return Cause("NODE_LOST", cause.text, -1)
+        return replace(cause, kind="NODE_LOST", step=-1, traceback="")
     if cause.kind in ("MUSTER", "STORAGE", "RENDEZVOUS"):
-        return Cause("STARTUP", cause.text, cause.step, cause.traceback, cause.is_final)
-    if cause.kind in ("RANK_CRASH", "HANG") and is_same and not _may_be_external(cause.text):
+        return replace(cause, kind="STARTUP")
+    if cause.kind in ("RANK_CRASH", "HANG") and is_same and not cause.may_be_external:
         text = Reason.of("second_time", why=cause.text, step=cause.step)
         return Cause("USER", text, cause.step, cause.traceback, True)
     return cause
-
-
-def _may_be_external(text: Reason) -> bool:
-    """Return whether a crash or hang may have an external cause, even if it repeats at the same step."""
-    for message in walk(text.parts):
-        kind = message["kind"]
-        is_killed = kind == "by_signal" and int(message["values"]["number"]) in EXTERNAL_SIGNALS
-        is_blocked_on_storage = kind == "hangs_in" and message["values"]["phase"] == "save"
-        if kind in EXTERNAL_HANGS or is_killed or is_blocked_on_storage:
-            return True
-    return False
 
 
 def has_hccl_failed(past: Iterable[PastFailure]) -> bool:
@@ -233,7 +220,7 @@ def _has_stalled(snapshot: Snapshot, kind: str) -> bool:
 
 def is_last(snapshot: Snapshot, cause: Cause) -> bool:
     """Return whether this failure ends the job. Injected faults do not count against the retry budget."""
-    if is_excused(cause.text):
+    if cause.is_excused:
         return False
     is_budget_spent = _has_stalled(snapshot, cause.kind) or not within_budget(
         snapshot.job.spec, cause.kind, snapshot.past
@@ -256,7 +243,7 @@ def delay(spec: JobSpec, kind: str, past: Iterable[PastFailure], more: int = 0) 
 
 def describe_budget(snapshot: Snapshot, cause: Cause) -> Reason:
     """Describe the failure count and the retry budget for this kind of failure."""
-    if is_excused(cause.text):
+    if cause.is_excused:
         return Reason.of("budget_unspent")
     kind = cause.kind
     budget = snapshot.job.spec.budget(kind)

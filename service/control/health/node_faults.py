@@ -1,18 +1,14 @@
 """Attribution of a host's failure to its node, from its report and the node's telemetry."""
 
-from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from pathlib import PurePath
 
+from service.control.health.reported import read_unwritable_folder, select_messages
 from service.control.state.features import find_missing_support
 from service.control.state.job import ExclusionKind, Host, Job, Json
 from service.control.state.observation import Seen
-from workers.common.messages.reason import Reason, kinds_in, parts_of, walk
+from workers.common.messages.reason import Reason
 from workers.common.wire.devices import describe_faults
 from workers.common.wire.reports import HostReport
-
-DISK_CODES = "disk_full", "disk_quota", "disk_read_only"
-"""The messages that name an unwritable folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +56,7 @@ def find_refused_device(report: HostReport) -> Reason | None:
     is_before_rank = report.health is None  # afterwards, a job's own code could report any failure
     if failure is None or not is_before_rank:
         return None
-    return next(_select_messages(failure.summary, ("device_failed",)), None)
+    return next(select_messages(failure.summary, ("device_failed",)), None)
 
 
 def _find_denial(report: HostReport) -> Reason | None:
@@ -68,24 +64,16 @@ def _find_denial(report: HostReport) -> Reason | None:
     failure = report.rank.failure
     if failure is None or report.health is None or not report.health.apart:
         return None
-    return next(_select_messages(failure.summary, ("s3_denied",)), None)
+    return next(select_messages(failure.summary, ("s3_denied",)), None)
 
 
 def _find_full_scratch(report: HostReport, storage: str) -> Reason | None:
     """Return the problem of an unwritable disk that a rank reports, unless it is the storage, which all nodes share."""
-    text = report.rank.trouble if report.rank.failure is None else report.rank.failure.summary
-    if not text or kinds_in(text).isdisjoint(("disk_awaited", "failed_on_disk")):
+    folder = read_unwritable_folder(report.rank)
+    if folder is None:
         return None
-    problem = next(_select_messages(text, DISK_CODES), None)
-    if problem is None or problem.parts is None:
-        return None
-    is_in_storage = bool(storage) and PurePath(problem.parts["values"]["folder"]).is_relative_to(storage)
-    return None if is_in_storage else problem
-
-
-def _select_messages(text: str, codes: Collection[str]) -> Iterator[Reason]:
-    """Yield the parts of a message that have one of these codes, and only plain arguments."""
-    return (Reason.of(part["kind"], **part["values"]) for part in walk(parts_of(text)) if part["kind"] in codes)
+    is_in_storage = bool(storage) and folder.path.is_relative_to(storage)
+    return None if is_in_storage else folder.why
 
 
 def find_missing_feature(job: Job, seen: Seen, host: Host) -> NodeFault | None:

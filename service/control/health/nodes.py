@@ -1,11 +1,10 @@
 """Node health: cordoning, draining and automatic quarantine.
 
 A node is quarantined if its health check gives wrong results or is far slower than on other nodes, if an accelerator
-reports a fault, if its hosts cannot be terminated, or if several jobs lose ranks on it. Only jobs that run on other
-nodes without failures count. A node that an audit convicts is quarantined too.
+reports a fault, or if its hosts cannot be terminated. witnesses.py has the quarantines that rest on failures of jobs.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from math import inf
@@ -31,12 +30,14 @@ RELEASE_TIMEOUT = timedelta(minutes=15)
 CORDON_LABELS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
 QUARANTINE_DURATION = timedelta(hours=1)
 """After this time the node accepts ranks again and is evaluated on new measurements."""
-MIN_JOBS_AFFECTED = 3
-"""Quarantine threshold: the number of jobs that lost a rank on the node within an hour but run on other nodes."""
+DEVICE_RECOVERY = timedelta(minutes=5)
+"""A device's quarantine and exclusions end this long after they were last renewed."""
+RENEWAL_INTERVAL = timedelta(minutes=1)
+QuarantineFault = Literal["", "health", "device", "crash", "audit"]
 UNREACHABLE: Final = "UNREACHABLE"
 """Fault of a host that cannot be terminated although Ray considers its node alive."""
 MISCOMPUTES: Final = "MISCOMPUTES"
-"""Fault of a host that an audit has convicted. Its node stays in quarantine until an operator uncordons it."""
+"""Fault of a host that an audit has convicted. The quarantine of its node does not expire."""
 OUTVOTED: Final = "OUTVOTED"
 """Fault of a host that failed its first audit. Its job excludes the node, and convicts it by passing an audit."""
 NODE_FAILURE_KINDS = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
@@ -57,15 +58,24 @@ class Cordon:
     why: Reason
     by: datetime | None = None
     """Eviction deadline of a drain, or expiry of a quarantine or release."""
+    fault: QuarantineFault = ""
+    """The kind of fault behind a quarantine. Empty in rows of release 0.5.0 and earlier."""
+    jobs: tuple[str, ...] = ()
+    """The jobs on whose failures a quarantine rests."""
+    owner: str = ""
+    """The user against whose limit of quarantines it counts, if any."""
+    id: int | None = None
+    """The row's id, once it is stored."""
 
+    def has_expired(self, now: datetime) -> bool:
+        """Return whether a quarantine is over. An expiry too far away means that the clock was set back."""
+        return self.kind == QUARANTINE and self.by is not None and not now < self.by <= now + QUARANTINE_DURATION
 
-@dataclass(frozen=True, slots=True)
-class HostOutcome:
-    """A host's job and node, and its failure kind ("" if it did not fail)."""
-
-    job: str
-    node: str
-    fault: str
+    def applies_to(self, node: str, name: str, alive: Container[str]) -> bool:
+        """Return whether it closes the node with this id and name, given the ids of all live nodes."""
+        is_restarted_node = self.name == name and self.node not in alive
+        inherits_cordon = is_restarted_node and self.kind != RELEASE
+        return self.node == node or inherits_cordon
 
 
 def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
@@ -74,7 +84,8 @@ def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetim
     cordons = tuple(cordons)
     alive = {node.id for node in nodes if node.is_alive}
     return tuple(
-        _cordon_node(node, [item for item in cordons if _applies_to(item, node, alive)], now) for node in nodes
+        _cordon_node(node, [item for item in cordons if item.applies_to(node.id, node.name, alive)], now)
+        for node in nodes
     )
 
 
@@ -84,16 +95,9 @@ def close_mismatched(nodes: Iterable[Node], *, is_isolated: bool) -> tuple[Node,
     return tuple(node if (ISOLATION_KEY in node.labels) == is_isolated else replace(node, closed=why) for node in nodes)
 
 
-def _applies_to(item: Cordon, node: Node, alive: set[str]) -> bool:
-    is_restarted_node = item.name == node.name and item.node not in alive
-    inherits_cordon = is_restarted_node and item.kind != RELEASE
-    return item.node == node.id or inherits_cordon
-
-
 def _cordon_node(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
     for item in cordons:
-        # An expiry more than QUARANTINE_DURATION away means that the clock was set back.
-        if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_DURATION:
+        if item.has_expired(now):
             continue
         if item.kind == RELEASE:
             closed = _with_cause(Reason.of("worker_releasing"), item.why)
@@ -146,18 +150,31 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
 
 
 def find_faulty_devices(nodes: Iterable[Node]) -> dict[str, Reason]:
-    """Return the nodes with an accelerator that reports a fault. Ray cannot exclude a single device."""
-    return {node.id: fault for node in nodes if (fault := describe_faults(node.devices))}
+    """Return the nodes with an accelerator on which no rank may start. Ray cannot exclude a single device."""
+    return {node.id: why for node in nodes if (why := describe_faults(node.devices) or _describe_unschedulable(node))}
 
 
-def find_miscomputing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
-    """Return the nodes on which a rank has repeatedly computed wrong results in an audit."""
-    return {item.node: Reason.of("miscomputing_node", job=item.job) for item in outcomes if item.fault == MISCOMPUTES}
+def _describe_unschedulable(node: Node) -> Reason | None:
+    devices = (each for each in node.devices if not each.is_schedulable)
+    named = [(f"{each.kind.upper()} {each.index}", each.detail) for each in devices]
+    reasons = [Reason.of("device_takes_no_ranks", device=name, why=why) for name, why in named]
+    return Reason.all(reasons) if reasons else None
 
 
-def find_suspects(outcomes: Iterable[HostOutcome]) -> set[tuple[str, str]]:
-    """Return each job and node for which a rank was outvoted in its first audit."""
-    return {(item.job, item.node) for item in outcomes if item.fault == OUTVOTED}
+def has_recovered(node: Node) -> bool:
+    """Return whether all of a node's devices are usable again. A device that is being reset has an unknown status."""
+    return all(each.is_schedulable and each.health in ("ok", "warning") for each in node.devices)
+
+
+def renew_device_quarantines(cordons: Iterable[Cordon], alive: Mapping[str, Node], now: datetime) -> list[Cordon]:
+    """Return the quarantines that must be extended, because a device has not recovered."""
+    end = now + DEVICE_RECOVERY
+    due = [item for item in cordons if item.fault == "device" and end - (item.by or end) >= RENEWAL_INTERVAL]
+    return [
+        replace(item, by=end, why=find_faulty_devices([node]).get(node.id, item.why))
+        for item in due
+        if (node := alive.get(item.node)) is not None and not has_recovered(node)
+    ]
 
 
 def find_audited_nodes(snapshot: Snapshot) -> set[str]:
@@ -173,21 +190,3 @@ def find_audited_nodes(snapshot: Snapshot) -> set[str]:
     has_passed_audit = is_healthy and has_trained and has_peers
     are_all_nodes_known = len(nodes) == len(generation.hosts)
     return set(nodes) if has_passed_audit and are_all_nodes_known else set()
-
-
-def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
-    """Return the nodes that are unreachable, or on which several otherwise healthy jobs lost a rank."""
-    outcomes = tuple(outcomes)
-    away = {item.node: Reason.of("unreachable_node") for item in outcomes if item.fault == UNREACHABLE}
-    lost = {(item.job, item.node) for item in outcomes if item.fault in NODE_FAILURE_KINDS}
-    lived = {(item.job, item.node) for item in outcomes} - lost
-    jobs: dict[str, set[str]] = {}
-    for job, node in lost:
-        lost_elsewhere = any(other == job and place != node for other, place in lost)
-        if not lost_elsewhere and any(other == job for other, _ in lived):
-            jobs.setdefault(node, set()).add(job)
-    return away | {
-        node: Reason.of("deadly_node", count=len(affected), jobs=", ".join(sorted(affected)[:5]))
-        for node, affected in jobs.items()
-        if len(affected) >= MIN_JOBS_AFFECTED
-    }

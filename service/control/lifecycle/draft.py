@@ -156,8 +156,8 @@ class Draft:
     def record_faults(self, causes: Mapping[int, Cause]) -> None:
         """Record the failure kind of each lost host, as input to node quarantine (health/nodes.py)."""
         kinds = {number: cause.kind for number, cause in causes.items()}
-        kinds |= {number: OUTVOTED for cause in causes.values() for number in cause.outvoted_hosts}
-        kinds |= {number: MISCOMPUTES for cause in causes.values() for number in cause.faulty_hosts}
+        kinds |= {number: OUTVOTED for cause in causes.values() for number in cause.audited.outvoted}
+        kinds |= {number: MISCOMPUTES for cause in causes.values() for number in cause.audited.faulty}
         self.update_hosts(
             replace(host, fault=host.fault or kinds[host.number], lost_at=host.lost_at or self.now)
             for host in self.select_hosts(kinds)

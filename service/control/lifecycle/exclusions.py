@@ -1,31 +1,40 @@
 """Node exclusion: a job gets no new ranks on a node for which it has evidence of a fault.
 
 A failure that an exclusion explains costs no retry. The evidence may concern only this job, such as an outdated copy of
-its data, so other jobs still use the node. Quarantines, which apply to all jobs, are in health/nodes.py.
+its data, so other jobs still use the node. health/suspicions.py decides whether the job itself is the cause.
+Quarantines, which apply to all jobs, are in health/nodes.py.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 
-from service.control.health.failure import CORRUPTION, Cause, excuse
+from service.control.health.failure import CORRUPTION, NO_HOSTS, RETESTED, Cause, excuse
 from service.control.health.node_faults import NodeFault, find_failed_device, find_node_fault
+from service.control.health.nodes import DEVICE_RECOVERY, NODE_FAILURE_KINDS, RENEWAL_INTERVAL, has_recovered
+from service.control.health.suspicions import (
+    AMBIGUOUS_KINDS,
+    awaits_retest,
+    drop_settled,
+    find_cleared_nodes,
+    find_latest,
+    judge,
+)
 from service.control.lifecycle.draft import Draft
 from service.control.scheduling.constraints import fits_without
-from service.control.state.job import Exclusion, ExclusionKind, Phase
+from service.control.state.job import TRAINS, Exclusion, ExclusionKind, Phase, Suspicion
 from service.control.state.observation import Notice, Seen
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.devices import describe_faults
 
 DURATIONS: Mapping[ExclusionKind, timedelta] = {
     "disk": timedelta(minutes=10),
+    "crash": timedelta(minutes=10),
+    "device": DEVICE_RECOVERY,
     "samples": timedelta(hours=24),  # the next rank on the node would cost a restart from a checkpoint
 }
 DEFAULT_DURATION = timedelta(hours=1)
-COMPARATIVE_KINDS = "probe", "samples", "audit", "straggler"
-"""Evidence from a comparison between ranks, which the job's own code can also cause."""
-MAX_COMPARATIVE_EXCLUSIONS = 3
-"""Per kind. A fault that follows the job from node to node is the job's."""
+AUDIT_KINDS = "audit", "samples"
 RECHECK_INTERVAL = timedelta(seconds=10)
 MAX_QUOTED_NODES = 3
 """The nodes whose times the exclusion of several stragglers quotes."""
@@ -33,16 +42,17 @@ MAX_QUOTED_NODES = 3
 
 def exclude_nodes(draft: Draft, fault: NodeFault) -> bool:
     """Exclude the nodes, unless the job needs them or is probably the cause. Return whether they are excluded."""
-    job = draft.job
-    nodes = tuple(sorted(set(fault.nodes) - job.excluded_nodes))
-    if not nodes:
-        return True
-    if not has_exclusion_left(job.exclusions, fault.kind):
+    nodes = tuple(sorted(set(fault.nodes) - draft.job.excluded_nodes))
+    can_move = not nodes or fault.is_binding or _has_alternative(draft, nodes)
+    # Ranks can stay on an excluded node. Their failed audit is still new evidence.
+    suspected = tuple(sorted(set(fault.nodes))) if fault.kind in AUDIT_KINDS else nodes
+    is_ambiguous = bool(suspected) and fault.kind in AMBIGUOUS_KINDS
+    if is_ambiguous and not _record_suspicion(draft, fault.kind, suspected, can_move=can_move):
         return False
-    if not fault.is_binding and not _has_alternative(draft, nodes):
-        return False
+    if not nodes or not can_move:
+        return can_move
     exclusion = Exclusion(fault.kind, nodes, draft.now, fault.why, fault.is_binding, fault.release, fault.vote)
-    draft.job = replace(job, exclusions=(*job.exclusions, exclusion))
+    draft.job = replace(draft.job, exclusions=(*draft.job.exclusions, exclusion))
     draft.emit("NODE_EXCLUDED", _describe_exclusion(exclusion, draft.seen))
     return True
 
@@ -51,18 +61,43 @@ def _has_alternative(draft: Draft, excluded: Iterable[str]) -> bool:
     return draft.seen.fits_new_workers or fits_without(draft.job, excluded, draft.seen.nodes.values())
 
 
+def _record_suspicion(draft: Draft, kind: ExclusionKind, nodes: tuple[str, ...], *, can_move: bool) -> bool:
+    """Record a fault that the job may have caused, and return whether it counts against the nodes.
+
+    If the fault turns out to be the job's, its earlier failed audits stop excluding nodes.
+    """
+    job = draft.job
+    # A probe or a comparison of speeds shows a lasting fault at once.
+    seconds = 0.0 if kind in ("probe", "straggler") else _measure_time_to_failure(draft, nodes)
+    new = Suspicion(kind, nodes, job.runtime_at(draft.now), seconds)
+    judged, suspicions = judge(job.suspicions, new, can_move=can_move)
+    cleared = find_cleared_nodes(suspicions, kind) if kind in AUDIT_KINDS else set()
+    exclusions = tuple(each for each in job.exclusions if each.kind != kind or not cleared.issuperset(each.nodes))
+    draft.job = replace(job, suspicions=suspicions, exclusions=exclusions)
+    return judged.status != "unexplained" and not cleared.issuperset(nodes)
+
+
+def _measure_time_to_failure(draft: Draft, nodes: tuple[str, ...]) -> float:
+    """Return the seconds for which the job has trained on these nodes since it last started there."""
+    if draft.job.phase not in TRAINS:
+        return 0.0
+    launched = min((host.wanted_at or draft.now for host in draft.hosts if host.node in nodes), default=draft.now)
+    return (draft.now - max(launched, draft.job.started_at or launched)).total_seconds()
+
+
 def has_exclusion_left(exclusions: Iterable[Exclusion], kind: ExclusionKind) -> bool:
     """Return whether a job with these exclusions may blame another node for this kind of fault."""
-    return kind not in COMPARATIVE_KINDS or sum(each.kind == kind for each in exclusions) < MAX_COMPARATIVE_EXCLUSIONS
+    return sum(each.kind == kind for each in exclusions) < 3
 
 
 def expire_exclusions(draft: Draft) -> None:
     """End the exclusions that have expired, whose nodes were upgraded, or that keep the job from running."""
+    _settle_suspicions(draft)
     job = draft.job
     if not job.exclusions:
         return
-    current = (_drop_upgraded_nodes(each, draft.seen) for each in job.exclusions)
-    kept = [each for each in current if each.nodes and each.since <= draft.now < each.since + _get_duration(each)]
+    current = (_renew_exclusion(draft, _drop_upgraded_nodes(each, draft.seen)) for each in job.exclusions)
+    kept = [each for each in current if each.nodes and each.since <= draft.now < get_end(each)]
     draft.job = replace(job, exclusions=tuple(kept))
     is_idle = job.phase in (Phase.WAITING, Phase.REGROUPING)
     nodes = draft.seen.nodes.values()
@@ -71,6 +106,26 @@ def expire_exclusions(draft: Draft) -> None:
     elif is_idle and nodes and not _has_alternative(draft, ()):
         draft.job = replace(job, exclusions=tuple(each for each in kept if each.is_binding))
     draft.requeue_at(draft.now + RECHECK_INTERVAL)
+
+
+def _settle_suspicions(draft: Draft) -> None:
+    job = draft.job
+    if job.suspicions and job.phase is Phase.RUNNING:
+        draft.job = replace(job, suspicions=drop_settled(job.suspicions, job.runtime_at(draft.now)))
+
+
+def _renew_exclusion(draft: Draft, exclusion: Exclusion) -> Exclusion:
+    """Extend the exclusion for a device until its node has recovered."""
+    if exclusion.kind != "device" or draft.now < exclusion.since + RENEWAL_INTERVAL:
+        return exclusion
+    nodes = filter(None, map(draft.seen.nodes.get, exclusion.nodes))
+    is_lasting = any(node.is_alive and not has_recovered(node) for node in nodes)
+    return replace(exclusion, since=draft.now) if is_lasting else exclusion
+
+
+def get_end(exclusion: Exclusion) -> datetime:
+    """Return when an exclusion expires, unless its fault is observed again."""
+    return exclusion.since + _get_duration(exclusion)
 
 
 def _get_duration(exclusion: Exclusion) -> timedelta:
@@ -92,7 +147,8 @@ def describe_capacity(draft: Draft, offered: Reason) -> Reason:
 
 def _describe_exclusion(exclusion: Exclusion, seen: Seen) -> Reason:
     minutes = int(_get_duration(exclusion).total_seconds()) // 60
-    return Reason.of("node_excluded", nodes=name_nodes(seen, exclusion.nodes), minutes=minutes, why=exclusion.why)
+    code = "node_excluded_for_device" if exclusion.kind == "device" else "node_excluded"
+    return Reason.of(code, nodes=name_nodes(seen, exclusion.nodes), minutes=minutes, why=exclusion.why)
 
 
 def name_nodes(seen: Seen, nodes: Iterable[str]) -> str:
@@ -112,15 +168,46 @@ def excuse_node_faults(draft: Draft, causes: Mapping[int, Cause]) -> dict[int, C
         host.number: audits.get(causes[host.number]) or find_node_fault(draft.seen, host)
         for host in draft.select_hosts(causes)
     }
-    # Hundreds of ranks may report the same fault.
-    explained = {fault for fault in dict.fromkeys(faults.values()) if fault and exclude_nodes(draft, fault)}
-    return {number: excuse(cause) if faults.get(number) in explained else cause for number, cause in causes.items()}
+    # Hundreds of ranks may report the same fault, which must count once.
+    distinct = {(fault.kind, fault.nodes): fault for fault in faults.values() if fault}
+    explained = {key for key, fault in distinct.items() if exclude_nodes(draft, fault)}
+    _avoid_shared_crashes(draft, {number: causes[number] for number, fault in faults.items() if fault is None})
+    judged = dict(causes)
+    for number, fault in faults.items():
+        if fault is not None:
+            is_explained = (fault.kind, fault.nodes) in explained
+            judged[number] = excuse(causes[number]) if is_explained else _withhold_blame(draft, causes[number], fault)
+    return judged
+
+
+def _withhold_blame(draft: Draft, cause: Cause, fault: NodeFault) -> Cause:
+    """Return a failed audit without its hosts if it is no evidence against them, so that no quarantine follows."""
+    latest = find_latest(draft.job.suspicions, fault.kind, fault.nodes)
+    if latest is None or latest.status != "unexplained":
+        return cause
+    cause = replace(cause, audited=NO_HOSTS)
+    if awaits_retest(draft.job.suspicions, latest):
+        return excuse(cause, RETESTED)
+    return replace(cause, text=Reason.of("fault_follows_job", why=cause.text))
+
+
+def _avoid_shared_crashes(draft: Draft, causes: Mapping[int, Cause]) -> None:
+    """Retry elsewhere after a crash on a node where other jobs crash too. That shows whether the node is the cause."""
+    crashes = {
+        number for number, each in causes.items() if each.kind in NODE_FAILURE_KINDS and not each.may_be_external
+    }
+    nodes = {host.node for host in draft.select_hosts(crashes)}
+    node = draft.seen.nodes.get(nodes.pop()) if len(nodes) == 1 else None
+    if node is None or draft.snapshot.is_struck:
+        return
+    if node.crashed_jobs - {draft.job.id} and _has_alternative(draft, [node.id]):
+        exclude_nodes(draft, NodeFault("crash", (node.id,), Reason.of("shared_crashes")))
 
 
 def _blame_outvoted(draft: Draft, cause: Cause) -> NodeFault | None:
     """Return the evidence of a failed audit against the nodes of the ranks that it names."""
-    other_samples = cause.list_named_hosts("corruption_samples")
-    blamed = other_samples or [*cause.faulty_hosts, *cause.outvoted_hosts]
+    other_samples = cause.audited.other_samples
+    blamed = other_samples or (*cause.audited.faulty, *cause.audited.outvoted)
     nodes = {host.node for host in draft.select_hosts(blamed)}
     if not nodes or draft.snapshot.is_struck:
         return None

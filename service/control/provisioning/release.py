@@ -12,7 +12,7 @@ from service.control.health.nodes import Cordon
 from service.control.provisioning.plan import ProvisioningPlan
 from service.control.state.observation import Node
 from service.control.state.workers import Provider, WorkerCounts, WorkerRequest
-from workers.common.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason
 
 UnneededSince = Mapping[tuple[str, frozenset[str]], datetime]
 """When each worker became unneeded. The key includes its jobs, so that a new job restarts the timeout."""
@@ -47,7 +47,7 @@ def build_request(
     for node in nodes:
         if node.is_alive and (group := provider.get_group_name(node)):
             # The autoscaler does not count a preempted node, and would add a second replacement.
-            is_preempted = node.notice is not None and kind_of(node.notice.why) == "node_told"
+            is_preempted = node.notice is not None and node.notice.is_from_ray
             is_drained = bool(node.closed) and node.id not in occupied
             if is_preempted or is_drained:
                 excluded.add(node.id)

@@ -82,7 +82,9 @@ def _store_winner(draft: Draft, winner: RankReport) -> None:
     """Make the winner's values the job's, as far as it has none, and end the exclusions that awaited a majority."""
     mismatch_before = find_numeric_mismatch(_complete(draft.job, winner), winner)
     decided = tuple(each for each in draft.job.exclusions if each.vote is None)
-    draft.job = replace(_adopt(draft.job, winner), exclusions=decided)
+    tied = {(each.kind, each.nodes) for each in draft.job.exclusions if each.vote is not None}
+    suspicions = tuple(each for each in draft.job.suspicions if (each.kind, each.nodes) not in tied)
+    draft.job = replace(_adopt(draft.job, winner), exclusions=decided, suspicions=suspicions)
     if mismatch_before is not None and find_numeric_mismatch(draft.job, winner) is None:
         draft.emit("UPGRADED", Reason.of("by_new_rules", why=mismatch_before))
 

@@ -213,7 +213,7 @@ class StepTime:
     micro_batch: float
 
 
-ExclusionKind = Literal["probe", "feature", "disk", "health", "device", "samples", "audit", "straggler"]
+ExclusionKind = Literal["probe", "feature", "disk", "health", "device", "samples", "audit", "straggler", "crash"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +224,7 @@ class Exclusion:
     nodes: tuple[str, ...]
     """Node ids, so that a restart of a node ends its exclusion."""
     since: datetime
+    """When the fault was last observed."""
     why: Reason
     is_binding: bool = False
     """Whether it also holds while the other nodes cannot run the job."""
@@ -231,6 +232,23 @@ class Exclusion:
     """The release that lacks a feature. An upgrade of a node ends its exclusion."""
     vote: Json | None = None
     """The node's vote, while the startup probe is tied."""
+
+
+SuspicionStatus = Literal["blamed", "reproduced", "unexplained"]
+
+
+@dataclass(frozen=True, slots=True)
+class Suspicion:
+    """A fault that either some nodes or the job itself may have caused (see health/suspicions.py)."""
+
+    kind: ExclusionKind
+    nodes: tuple[str, ...]
+    runtime: float
+    """The job's runtime at the fault, in seconds."""
+    time_to_failure: float
+    """The seconds for which the job had trained on the nodes without the fault."""
+    status: SuspicionStatus = "unexplained"
+    """Only the nodes of a blamed or reproduced fault are penalized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,6 +327,8 @@ class Job:
     rank_release: str = ""
     """The release of the job's latest ranks. The job never starts on an older one."""
     exclusions: tuple[Exclusion, ...] = ()
+    suspicions: tuple[Suspicion, ...] = ()
+    """Oldest first. Unlike exclusions, they end only through training."""
     result: Json | None = None
     failure: Json | None = None
 

@@ -70,6 +70,8 @@ class Notice:
 
     why: Reason
     by: datetime | None = None
+    is_from_ray: bool = False
+    """Whether Ray drains the node, as after a preemption notice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +141,8 @@ class Node:
     """The latest telemetry of the node's accelerators. It changes constantly, so it does not count as a change."""
     release: str = ""
     """The release that a new host on the node would run. Unknown until any host differs from the controller."""
+    crashed_jobs: frozenset[str] = field(default=frozenset(), compare=False)
+    """The jobs that have recently lost a rank on this node, and never on another."""
 
     @property
     def is_schedulable(self) -> bool:

@@ -62,6 +62,7 @@ jobs = Table(
     Column("node_class", sa.String(64), nullable=False, server_default=""),
     Column("rank_release", sa.String(64), nullable=False, server_default=""),
     Column("exclusions", sa.JSON, nullable=False, server_default="[]"),
+    Column("suspicions", sa.JSON, nullable=False, server_default="[]"),
     Column("layout", sa.JSON(none_as_null=True)),
     Column("whole_layout", sa.JSON(none_as_null=True)),
     Column("refused_layout", sa.JSON(none_as_null=True)),
@@ -248,6 +249,9 @@ cordons = Table(
     Column("at", Utc, nullable=False),
     Column("by", Utc),
     Column("lifted", Utc),
+    Column("fault", sa.String(16), nullable=False, server_default=""),
+    Column("jobs", sa.JSON, nullable=False, server_default="[]"),
+    Column("owner", sa.String(255), nullable=False, server_default=""),
     CheckConstraint("kind IN ('cordon', 'drain', 'quarantine', 'release')", name="kind_known"),
 )
 Index("ix_cordons_lifted", cordons.c.lifted)

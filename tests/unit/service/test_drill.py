@@ -111,7 +111,7 @@ def test_drills_are_exclusive_and_do_not_quarantine_nodes(bench: Bench) -> None:
     drill = store.list_active()[made]
     store.strike(drill, replace(STRIKE, term=stores.jobs.term), NOW)
     assert store.list_active()[made].strikes[0].fault == "kill"
-    assert CordonStore(bench.engine).list_host_outcomes(NOW) == ()
+    assert CordonStore(bench.engine).list_witnesses(NOW) == {}
     store.end(drill, stores.jobs.term, NOW)
     assert store.list_active() == {}
     store.begin(made, ["stop"], 1, None, NOW)

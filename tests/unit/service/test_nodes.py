@@ -5,28 +5,34 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from api.cli.render import penalty_rows
 from service.control.health.nodes import (
     CORDON,
     DRAIN,
+    MISCOMPUTES,
     QUARANTINE,
     UNREACHABLE,
     Cordon,
     CordonKind,
-    HostOutcome,
     apply_cordons,
-    find_failing_nodes,
     find_unhealthy_nodes,
 )
+from service.control.health.witnesses import History, Loss, Witness, group_crashes, has_progressed_without
+from service.control.lifecycle.draft import Decision
+from service.control.state.job import Exclusion, Host, Suspicion
 from service.control.state.observation import Capacity, Node, Notice, Reporting, Seen
 from service.controller.node_monitor import NodeMonitor
 from service.errors import Conflict, NotFound
 from service.store.cordons import CordonStore
 from service.store.jobs import JobStore
 from service.store.lease import new_term
-from tests.builders import NOW, at, capacity, report
+from service.store.queries import Queries
+from service.store.requests import RequestStore
+from tests.builders import NOW, at, capacity, live, report, spec
 from tests.databases import Databases
 from tests.unit.service.scheduling.builders import claim, offers_for
 from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.reports import Failure, Health, RankReport
 
 WELL = Health(0.001, 0.004, 0.01, 0.001)
@@ -90,27 +96,56 @@ def replace_wrong(health: Health) -> Health:
     return Health(health.compute, health.memory, health.disk, health.storage)
 
 
-def fell(job: str, node: str, fault: str = "RANK_CRASH") -> HostOutcome:
-    return HostOutcome(job, node, fault)
+def test_a_job_that_has_ever_crashed_on_another_node_is_no_witness():
+    here = Witness("x", "user", (Loss("a", "RANK_CRASH"), Loss("a", "HANG"), Loss("b", "NODE_LOST")))
+    anywhere = Witness("y", "user", (Loss("a", "RANK_CRASH"), Loss("b", "RANK_CRASH", is_recent=False)))
+    long_ago = Witness("z", "user", (Loss("a", "RANK_CRASH", is_recent=False),))
+    assert group_crashes([here, anywhere, long_ago]) == {"a": [here]}
 
 
-def test_node_that_lost_ranks_of_three_jobs_is_failing() -> None:
-    outcomes = [fell(job, node, fault) for job in "xyz" for node, fault in (("a", "RANK_CRASH"), ("b", ""))]
-    assert list(find_failing_nodes(outcomes)) == ["a"]
-    assert find_failing_nodes(outcomes[:4]) == {}, "two jobs are not enough"
+@pytest.mark.parametrize(
+    ("node", "step", "seconds", "counts"),
+    [("c", 9, 201, True), ("a", 9, 201, False), ("c", 5, 201, False), ("c", 9, 150, False)],
+    ids=["cured", "still on the node", "only redoes steps", "too early to tell"],
+)
+def test_a_crash_counts_once_the_job_has_progressed_without_the_node(node, step, seconds, counts):
+    hosts = Host(1, 1, "a", wanted_at=NOW, fault="RANK_CRASH", lost_at=at(100)), Host(2, 1, "b"), Host(3, 2, node)
+    generations = live(1, (1, 2), ended_at=at(100), ended_step=5), live(2, (2, 3), live_at=at(110))
+    assert has_progressed_without(History(hosts, generations, step), "a", at(110 + seconds)) == counts
 
 
-def test_unresponsive_node_takes_no_ranks() -> None:
-    """Otherwise the job would restart on the same node and block again."""
-    found = find_failing_nodes([fell("x", "a", UNREACHABLE), fell("x", "b", "")])
-    assert found == {"a": Reason.of("unreachable_node")}
+def test_stored_failures_begin_and_end_quarantines(database, tmp_path):
+    """Each review has a new monitor, as after a restart of the controller."""
 
+    def review(seconds, health):
+        nodes = (*three[:2], replace(three[2], devices=(DeviceStatus("npu", 0, health=health),)))
+        shown = NodeMonitor(CordonStore(engine), jobs.term).refresh_cordons(Capacity(nodes), at(seconds)).nodes
+        jobs.show_nodes(shown, at(seconds))
+        rows = [row for node in Queries(engine, engine).nodes() for row in penalty_rows(node)]
+        return [(row["node"], row["penalty"], row["jobs"], row["until"]) for row in rows]
 
-def test_failing_job_does_not_quarantine_nodes() -> None:
-    """The job's ranks die on any node, however often it is resubmitted."""
-    assert find_failing_nodes([fell(job, node) for job in "vwxyz" for node in "abc"]) == {}
-    assert find_failing_nodes([fell(job, "a") for job in "vwxyz"]) == {}, "it never lived elsewhere"
-    assert find_failing_nodes([fell("x", "a") for _ in range(9)] + [fell("x", "b", "")]) == {}, "nine losses of one job"
+    def commit(**changes):
+        before = jobs.load("j")
+        jobs.commit(before, Decision(replace(before.snapshot.job, **changes), None, hosts), NOW)
+
+    databases = Databases(tmp_path, database)
+    engine = databases.engine
+    jobs = JobStore(engine, new_term(engine, "test", NOW))
+    three = capacity(a=1, b=1, c=1).nodes
+    hosts = Host(1, 1, "a", fault=MISCOMPUTES, lost_at=NOW), Host(2, 1, "b", fault=UNREACHABLE, lost_at=NOW)
+    RequestStore(engine).submit("j", spec(), NOW)
+    commit(exclusions=(Exclusion("disk", ("a",), NOW, Reason("full")),))
+    assert review(1, "failed") == [
+        ("node-a", "quarantine", "j", "uncordoned"),
+        ("node-a", "exclusion", "j", at(600)),
+        ("node-b", "quarantine", None, at(3601)),
+        ("node-c", "quarantine", None, at(301)),
+    ]
+    suspicions = Suspicion("audit", ("a",), 0, 9, "blamed"), *[Suspicion("audit", ("c",), 9, 9)] * 3
+    commit(exclusions=(), suspicions=suspicions)
+    assert review(4000, "unknown") == [("node-c", "quarantine", None, at(4300))]
+    assert review(4300, "warning") == []
+    databases.close()
 
 
 def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) -> None:

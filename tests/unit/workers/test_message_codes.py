@@ -7,14 +7,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from service.control.health.failure import Cause, select_most_severe
+from service.control.health.failure import Cause, _diagnose_rank, diagnose_hang, select_most_severe
 from service.control.state.job import PastFailure
 from service.settings import ROOT
 from workers.common.errors import PeerLost, ProgramError
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import MESSAGES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.common.wire.protocol import decode, encode
-from workers.common.wire.reports import HostReport, Lost, RankReport
+from workers.common.wire.reports import Exit, HostReport, Lost, RankReport, Stuck
 from workers.compute.loading.error_hints import of_build, of_graph
 from workers.program import Program
 from workers.rank.rank_main import _failure
@@ -114,11 +114,11 @@ def test_texts_of_old_hosts_are_recognized(text, codes):
 
 
 def crash(signal):
-    return Cause("RANK_CRASH", Reason.of("crashed", rank=1, how=Reason.of("by_signal", number=signal)), 7)
+    return _diagnose_rank(1, RankReport(applied=7), Exit(None, signal, False, ""))
 
 
 def hang(phase, code):
-    return Cause("HANG", Reason.of("hangs_in", rank=1, phase=phase, step=7, how=Reason.of(code)), 7)
+    return diagnose_hang(1, Stuck(code.removeprefix("hangs_"), phase, 7, 60.0))
 
 
 OLD_HANG = "rank 0 in compute of step 7 finishes no part of its step"

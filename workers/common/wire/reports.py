@@ -35,6 +35,11 @@ class Failure(msgspec.Struct, frozen=True):
     traceback: str
     step: int
     faulty_hosts: tuple[int, ...] = ()
+    """The hosts that an audit has outvoted after they passed an earlier one."""
+    outvoted_hosts: tuple[int, ...] = ()
+    """The hosts that were outvoted in their first audit."""
+    other_samples_hosts: tuple[int, ...] = ()
+    """The hosts that load other samples than the majority."""
 
 
 class Lost(msgspec.Struct, frozen=True):
