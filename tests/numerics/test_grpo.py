@@ -85,3 +85,12 @@ def test_a_job_whose_rewards_never_differ_fails_early_and_shows_its_completions(
     shown = json.loads(max(tmp_path.glob("storage/**/rollouts/*.json")).read_bytes())
     assert shown["step"] == 10
     assert [each["rewards"] for each in shown["completions"]] == [{"vowels": 0.1, "brevity": 0.1}] * 3
+
+
+def test_a_rank_reports_its_decoding_time_without_that_of_the_rewards(tmp_path):
+    spec = describe_job(tmp_path, "llama", {}, steps=6)
+    (tmp_path / "slow.py").write_text("import time\nslow = lambda completions, **_: time.sleep(0.05) or [0.0] * 6")
+    spec["params"]["reward"].append(f"{tmp_path}/slow.py:slow")
+    [report] = train(PROGRAM, 1, tmp_path, **spec).reports
+    assert 0 < report.rollouts.token_seconds < report.rollouts.seconds < report.step_seconds - 0.1
+    assert 0 < report.rollouts.prompt_length < report.rollouts.trained_length

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from workers.common.wire.headers import Header
 from workers.common.wire.reports import Record
+from workers.common.wire.rollout_times import RolloutTimes
 from workers.numerics.sampling import MAX_STEPS, Sampling
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import count_committed_steps
@@ -89,11 +90,11 @@ class Reporting:
             **self.times.get_report_fields(),
         )
 
-    def add_step_time(self, spent: "Clock") -> None:
+    def add_step_time(self, spent: "Clock", rollouts: RolloutTimes | None) -> None:
         """Record one step's time breakdown."""
-        self.times.add(spent)
+        self.times.add(spent, rollouts)
 
-    def describe_step_times(self) -> dict[str, float]:
+    def describe_step_times(self) -> dict[str, object]:
         """Return the report's fields for the recent step times."""
         return self.times.get_report_fields()
 

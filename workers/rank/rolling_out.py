@@ -19,6 +19,7 @@ from workers.common.rewards import RewardRequest, Scores
 from workers.common.storage import rollouts as stored
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
+from workers.common.wire.rollout_times import RolloutTimes
 from workers.data.rollouts import DISTILLATION_METRICS, SAMPLER_METRICS, Completion, Rollouts
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import split_evenly
@@ -93,6 +94,10 @@ class RolloutHook(Hook):
         if rank_state.replay is None:
             self._require_working_rewards(summaries)
         self.seconds = time.perf_counter() - began
+
+    def summarize_times(self) -> RolloutTimes:
+        """Return the times of the latest step."""
+        return self._runner.timer.summarize()
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics of the validation prompts."""

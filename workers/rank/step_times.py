@@ -8,8 +8,11 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
+from workers.common.wire.rollout_times import RolloutTimes
 
 if TYPE_CHECKING:  # the control plane simulation imports this module, and needs no MindSpore
     from workers.compute.engine.passes import Clock
@@ -57,29 +60,39 @@ class StepTimes:
         self._reduces: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._bubbles: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._work: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
+        self._rollouts: deque[RolloutTimes] = deque(maxlen=STEPS_OF_MEDIAN)
 
     def begin(self) -> None:
         """Reset the windows for a new generation."""
-        for window in (self._steps, self._micro_batches, self._reduces, self._bubbles, self._work):
+        for window in (self._steps, self._micro_batches, self._reduces, self._bubbles, self._work, self._rollouts):
             window.clear()
 
-    def add(self, spent: Clock) -> None:
+    def add(self, spent: Clock, rollouts: RolloutTimes | None = None) -> None:
         """Record one step."""
         self._breakdowns.append(spent)
         self._steps.append(spent.total)
         self._reduces.append(spent.exchange + spent.add + spent.tp_all_reduce)
         self._bubbles.append(spent.bubble)
+        if rollouts is not None:
+            self._rollouts.append(rollouts)
         if spent.micro_batch_count:
             compute_seconds = spent.graph + spent.paced - spent.tp_all_reduce
             self._micro_batches.append((spent.fetch + compute_seconds) / spent.micro_batch_count)
             self._work.append((spent.read + compute_seconds) / spent.micro_batch_count)
 
-    def get_report_fields(self) -> dict[str, float]:
+    def get_report_fields(self) -> dict[str, object]:
         """Return the fields of a rank's report."""
         if len(self._steps) < MIN_STEPS_MEASURED:
-            return dict.fromkeys(REPORT_FIELDS, 0.0)
+            return {**dict.fromkeys(REPORT_FIELDS, 0.0), "rollouts": None}
         windows = (self._steps, self._micro_batches or (0.0,), self._reduces, self._bubbles, self._work or (0.0,))
-        return dict(zip(REPORT_FIELDS, map(statistics.median, windows), strict=True))
+        medians = dict(zip(REPORT_FIELDS, map(statistics.median, windows), strict=True))
+        return {**medians, "rollouts": self._summarize_rollouts() if self._rollouts else None}
+
+    def _summarize_rollouts(self) -> RolloutTimes:
+        """Return each field's median over the steps that measured it, or 0 if they are too few."""
+        columns = zip(*map(msgspec.structs.astuple, self._rollouts), strict=True)
+        measured = ([*filter(None, column)] for column in columns)
+        return RolloutTimes(*(statistics.median(each) if len(each) >= MIN_STEPS_MEASURED else 0.0 for each in measured))
 
     def summary(self, clock: Clock) -> dict[str, float]:
         """Return the median time breakdown of a step. `clock` supplies the total step and micro-batch counts."""

@@ -285,7 +285,8 @@ class Trainer:
     def _record_throughput(self, spent: Clock, records: StepRecords) -> None:
         rank_state = self.rank_state
         plan = self.generation.plan
-        rank_state.reporting.add_step_time(spent)
+        rollouts = None if self._rollout_hook is None else self._rollout_hook.summarize_times()
+        rank_state.reporting.add_step_time(spent, rollouts)
         ranks = len(plan.members) if self._replica_sync is None else None
         rates = rank_state.progress.measure_throughput(rank_state.state.step, records, spent.total, ranks)
         for name, value in rates.items():

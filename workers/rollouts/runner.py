@@ -23,6 +23,7 @@ from workers.data.rollouts import Completion, Rollouts
 from workers.numerics.state import Array
 from workers.rollouts.decoding import Assessment, DecodedBatch, Round, decode_batch, select_prompts
 from workers.rollouts.passes import PolicyRunner, holding_weights
+from workers.rollouts.timing import RolloutTimer
 
 PackedCompletion = tuple[bytes, bytes, bytes, bool]
 
@@ -50,6 +51,10 @@ class RolloutRunner:
         self._decoded: dict[int, DecodedBatch | None] = {}
         """The replica's batches of the present step, by number. Those of other weight shards are None."""
         self.assessment: Assessment | None = None
+        self._own = range(0)
+        """The replica's micro-batches. An audit also loads those of another."""
+        self.timer = self._create_timer()
+        """The times of the present step, without those of audits and evaluations."""
 
     def list_prompts(self, step: int) -> Round:
         """Return the prompts of the step with this index."""
@@ -59,7 +64,9 @@ class RolloutRunner:
     def begin_step(self, step: int, micro_batches: tuple[int, int]) -> dict[int, DecodedBatch]:
         """Decode for the replica's micro-batches, and return the batches that this rank has."""
         self.assessment = None
-        self._decoded = self.decode(self.list_prompts(step), self._list_batches(step, range(*micro_batches)))
+        self._own = range(*micro_batches)
+        self.timer = self._create_timer()
+        self._decoded = self.decode(self.list_prompts(step), self._list_batches(step, self._own), self.timer)
         return {number: batch for number, batch in self._decoded.items() if batch is not None}
 
     def load(self, step: int, micro_batches: tuple[int, int]) -> Fetch:
@@ -87,7 +94,9 @@ class RolloutRunner:
         finally:
             self._decoded = kept
 
-    def decode(self, prompts: Round, numbers: Sequence[int]) -> dict[int, DecodedBatch | None]:
+    def decode(
+        self, prompts: Round, numbers: Sequence[int], timer: RolloutTimer | None = None
+    ) -> dict[int, DecodedBatch | None]:
         """Decode this weight shard's share of some rollout batches."""
         decoded: dict[int, DecodedBatch | None] = dict.fromkeys(numbers)
         own = [number for number in numbers if self._find_decoder(number) == self._group.rank]
@@ -99,7 +108,7 @@ class RolloutRunner:
             runner = PolicyRunner(self._engine, self._executor, self._rollouts, self._poll)
             set_blas_threads(self._threads)
             try:
-                decoded |= {number: self._decode_batch(runner, prompts, number) for number in own}
+                decoded |= {number: self._decode_batch(runner, prompts, number, timer) for number in own}
             finally:
                 set_blas_threads(1)
                 runner.close()
@@ -125,14 +134,22 @@ class RolloutRunner:
         engine.drop_metrics()
         return [[*each] for each in sums if each is not None]
 
-    def _decode_batch(self, runner: PolicyRunner, prompts: Round, number: int) -> DecodedBatch:
+    def _create_timer(self) -> RolloutTimer:
+        engine = self._engine
+        return RolloutTimer(self._rollouts.batch_size, lambda: engine.tp_group.seconds + engine.pipe.waited)
+
+    def _decode_batch(
+        self, runner: PolicyRunner, prompts: Round, number: int, timer: RolloutTimer | None
+    ) -> DecodedBatch:
         rollouts = self._rollouts
         indices = select_prompts(rollouts, prompts, number)
         samples = rollouts.text.validation if prompts.step is None else rollouts.text.train
         stream = 0 if prompts.step is None else prompts.step + 1
         positions = np.arange(len(indices) * rollouts.group_size) + number * rollouts.batch_size
         seeds = [(self._engine.sampling.seed, stream, position) for position in positions.tolist()]
-        return decode_batch(rollouts, [samples[index].ids for index in indices], seeds, runner.sample_next)
+        ids = [samples[index].ids for index in indices]
+        sample_next = timer.time_batch(runner.sample_next, max(map(len, ids))) if timer else runner.sample_next
+        return decode_batch(rollouts, ids, seeds, sample_next)
 
     def _poll(self) -> None:
         self._page.advance()
@@ -181,6 +198,8 @@ class RolloutRunner:
             self._engine.add_metrics(assessment.metrics)
         advantages = assessment.advantages[samples.start : samples.stop]
         columns = self._rollouts.policy.create_columns([completions[sample] for sample in samples], advantages)
+        if micro_batch in self._own:
+            self.timer.trained_lengths.append(columns[0].shape[-1])
         return [*map(to_aligned, columns)]
 
 

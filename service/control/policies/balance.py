@@ -89,9 +89,13 @@ def propose_rebalance(draft: Draft) -> Reason | None:
 
 
 def _time_per_micro_batch(draft: Draft, copy: Sequence[int]) -> float:
-    """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported."""
+    """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported.
+
+    It is also 0 in an on-policy job. Its times follow the completions' lengths, and moving a micro-batch would make two
+    replicas decode the same rollout batch.
+    """
     reports = [get_rank_report(draft.seen, number) for number in copy]
-    times = [0.0 if report is None else report.shard_seconds for report in reports]
+    times = [0.0 if report is None or report.rollouts else report.shard_seconds for report in reports]
     return max(times) if min(times) > 0 else 0.0
 
 

@@ -1,4 +1,4 @@
-"""Straggler detection: nodes whose ranks take much longer per micro-batch than ranks with the same work elsewhere."""
+"""Straggler detection: nodes whose ranks take much longer per micro-batch or decoded token than ranks elsewhere."""
 
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from math import ceil
 from statistics import fmean, median
 
-from service.control.lifecycle.exclusions import has_exclusion_left
+from service.control.health.suspicions import may_blame
 from service.control.policies.gate import GateDecision, Proposal, evaluate_proposal
 from service.control.scheduling.claims import ASSUMED_STARTUP_SECONDS
 from service.control.scheduling.speedup import estimate_startup
@@ -14,6 +14,7 @@ from service.control.state.job import Exclusion, Generation, HostState, Job, Pha
 from service.control.state.membership import get_rank_report
 from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
+from workers.common.wire.rollout_times import RolloutTimes
 from workers.numerics.mesh import Mesh
 
 MIN_SLOWDOWN = 1.5
@@ -34,6 +35,15 @@ class RankTime:
     rounds: int
     """The number of micro-batches that it computes in a step."""
     step: float
+    rollouts: RolloutTimes
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """The seconds for a unit of work, or 0 if unknown. On equal nodes, they grow at most in proportion to its size."""
+
+    seconds: float
+    size: float
 
 
 def find_stragglers(snapshot: Snapshot, seen: Seen) -> dict[str, Reason] | None:
@@ -65,30 +75,66 @@ def _measure_ranks(snapshot: Snapshot, seen: Seen) -> list[list[RankTime]] | Non
             host = hosts[number]
             partition = Mesh(layout, host.mesh_position).stage, round(report.load, 2)
             rounds = ceil((end - begin) / layout.weights)
-            times = RankTime(host.node, report.work_seconds, report.shard_seconds, rounds, report.step_seconds)
+            rollouts = report.rollouts or RolloutTimes()
+            times = RankTime(
+                host.node, report.work_seconds, report.shard_seconds, rounds, report.step_seconds, rollouts
+            )
             groups[partition].append(times)
     return list(groups.values())
 
 
 def _compare_nodes(snapshot: Snapshot, times: list[RankTime]) -> dict[str, Reason]:
     """Return the slow nodes of one group of ranks. One slow rank suffices, because all others wait for it."""
-    by_node: defaultdict[str, list[float]] = defaultdict(list)
-    for each in times:
-        by_node[each.node].append(each.work)
+    # Attention makes a micro-batch's time quadratic in its length, and a token's time linear in the cache's.
+    training = [Pace(each.work, each.rollouts.trained_length**2 or 1) for each in times]
+    decoding = [Pace(each.rollouts.token_seconds, each.rollouts.prompt_length or 1) for each in times]
+    usual_work = _estimate_usual(times, training)
+    usual_tokens = _estimate_usual(times, decoding)
+    slow = _select_slow("straggler", times, training, usual_work)
+    slow |= _select_slow("straggler_decoding", times, decoding, usual_tokens)
+    return slow if slow and _pays_off(snapshot, times, usual_work, usual_tokens) else {}
+
+
+def _estimate_usual(times: list[RankTime], paces: list[Pace]) -> list[float]:
+    """Return the most seconds that a usual node would take for each rank's unit of work."""
+    by_node: defaultdict[str, list[Pace]] = defaultdict(list)
+    for each, pace in zip(times, paces, strict=True):
+        if pace.seconds > 0:
+            by_node[each.node].append(pace)
     if len(by_node) < 2:
-        return {}
+        return [pace.seconds for pace in paces]
     # A slow node is above the median, so the median of the others is that of all but the slowest.
-    usual = median(sorted(map(median, by_node.values()))[:-1])
-    slow = {node: max(seconds) for node, seconds in by_node.items() if max(seconds) > MIN_SLOWDOWN * usual}
-    if not slow or not _pays_off(snapshot, times, usual):
-        return {}
-    return {node: Reason.of("straggler", mine=f"{mine:.3g}", usual=f"{usual:.3g}") for node, mine in slow.items()}
+    usual = _compute_median(sorted(map(_compute_median, by_node.values()), key=lambda pace: pace.seconds)[:-1])
+    return [usual.seconds * max(1.0, pace.size / usual.size) for pace in paces]
 
 
-def _pays_off(snapshot: Snapshot, times: list[RankTime], usual: float) -> bool:
+def _compute_median(paces: list[Pace]) -> Pace:
+    return Pace(median(pace.seconds for pace in paces), median(pace.size for pace in paces))
+
+
+def _select_slow(code: str, times: list[RankTime], paces: list[Pace], usual: list[float]) -> dict[str, Reason]:
+    """Return the slow nodes, each with the time of its slowest rank."""
+    ranks = sorted((pace.seconds, other, each.node) for each, pace, other in zip(times, paces, usual, strict=True))
+    return {
+        node: Reason.of(code, mine=f"{mine:.3g}", usual=f"{other:.3g}")
+        for mine, other, node in ranks
+        if mine > MIN_SLOWDOWN * other
+    }
+
+
+def _estimate_decoding(rollouts: RolloutTimes, usual_token: float) -> float:
+    """Return the seconds in which a usual node would decode a rank's completions of one step."""
+    return rollouts.seconds * (usual_token / rollouts.token_seconds if rollouts.token_seconds > usual_token else 1.0)
+
+
+def _pays_off(snapshot: Snapshot, times: list[RankTime], usual_work: list[float], usual_tokens: list[float]) -> bool:
     """Return whether ranks of the usual speed would save more time than their startup costs."""
     step = max(each.step for each in times)
-    saved = max(each.rounds * each.micro_batch for each in times) - ceil(fmean(each.rounds for each in times)) * usual
+    work = max(min(each.work, usual) for each, usual in zip(times, usual_work, strict=True))
+    saved = max(each.rounds * each.micro_batch for each in times) - ceil(fmean(each.rounds for each in times)) * work
+    # The ranks exchange their rewards before they train, so each phase lasts as long as on its slowest rank.
+    rollouts = [each.rollouts for each in times]
+    saved += max(each.seconds for each in rollouts) - max(map(_estimate_decoding, rollouts, usual_tokens))
     startup = estimate_startup(snapshot.generation_speeds, ASSUMED_STARTUP_SECONDS)
     return evaluate_proposal(snapshot.job, Proposal(step, step - saved), startup) is GateDecision.ACCEPTED
 
@@ -101,7 +147,7 @@ def has_lasted(job: Job, since: datetime, now: datetime) -> bool:
 def simulate_eviction(snapshot: Snapshot, nodes: tuple[str, ...], now: datetime) -> Snapshot | None:
     """Return a job's rows as they would be after it has given up these nodes. None if it may not do that now."""
     job = snapshot.job
-    if not _is_steady(snapshot, snapshot.generation) or not has_exclusion_left(job.exclusions, "straggler"):
+    if not _is_steady(snapshot, snapshot.generation) or not may_blame(job.suspicions, "straggler"):
         return None
     why = Reason.of("reclaimed")
     hosts = tuple(replace(host, leaves=why) if host.node in nodes else host for host in snapshot.hosts)
