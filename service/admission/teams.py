@@ -13,7 +13,7 @@ from service.control.state.observation import Capacity
 from service.control.state.teams import Amounts, Team
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
-from workers.common.messages.reason import Json, Reason, in_ranks
+from workers.common.messages.reason import Json, Reason, abridge, in_ranks
 from workers.common.spec.coercion import MAX_NAME_BYTES
 from workers.common.spec.errors import field_error, to_json_scalar
 from workers.common.spec.model import PRIORITIES, UNIT, JobFields, Priority
@@ -175,11 +175,11 @@ def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
             yield field_error(f"resources.{field}", per_rank if per_rank % 1 else int(per_rank), problem)
 
 
-def check_user_pin(spec: JobFields, ranks: int, team: Team) -> Reason | None:
+def check_user_pin(spec: JobFields, ranks: int, team: Team, others: Mapping[str, Amounts]) -> Reason | None:
     """Return why a user may not pin a job to this rank count, or None.
 
-    The scheduler treats a pinned job like one submitted with that fixed size, so the pin must fit the team's limit.
-    Ranks beyond `ranks.initial` can no longer be reclaimed one by one, so they must also fit the team's quota.
+    The pin must fit the team's limit. Above `ranks.initial`, it must also fit the team's quota together with `others`,
+    the resources that each of the team's other jobs takes.
     """
     if spec.goal != "train":  # such a job chooses its own size, and a planning job is never suspended
         return Reason.of("scale_not_training", goal=spec.goal)
@@ -187,12 +187,17 @@ def check_user_pin(spec: JobFields, ranks: int, team: Team) -> Reason | None:
     if ranks > most:
         limit = format_amount(resource, team.limits[resource])
         return Reason.of("scale_above_limit", team=team.name, limit=limit, ranks=in_ranks(most))
-    within_quota, resource = _count_fitting_ranks(spec, team.quota)
+    used = {name: sum(amounts.get(name, 0.0) for amounts in others.values()) for name in team.quota}
+    within_quota, resource = _count_fitting_ranks(spec, {name: team.quota[name] - used[name] for name in used})
     most = max(within_quota, spec.first_ranks)
-    if ranks > most:
-        quota = format_amount(resource, team.quota[resource])
-        return Reason.of("scale_above_quota", team=team.name, quota=quota, ranks=in_ranks(most))
-    return None
+    if ranks <= most:
+        return None
+    values = {"team": team.name, "quota": format_amount(resource, team.quota[resource]), "ranks": in_ranks(most)}
+    if jobs := [job for job, amounts in others.items() if amounts.get(resource)]:
+        return Reason.of(
+            "scale_quota_taken", used=format_amount(resource, used[resource]), jobs=abridge(jobs), **values
+        )
+    return Reason.of("scale_above_quota", **values)
 
 
 def _count_fitting_ranks(spec: JobFields, amounts: Mapping[str, float]) -> tuple[int, str]:

@@ -23,7 +23,7 @@ SHOWN = (
     sa.func.coalesce(t.jobs.c.queued_at, t.jobs.c.created).label("waiting_since"),
 )
 SIZE = (
-    *t.jobs.c["desired_ranks", "desired_layout", "whole_layout", "layout"],
+    *t.jobs.c["desired_ranks", "is_pinned_by_user", "desired_layout", "whole_layout", "layout"],
     *(t.jobs.c.spec[name].label(f"spec_{name}") for name in ("ranks", "layout", "resources")),
     t.jobs.c.spec["goal"].as_string().label("goal"),
 )
@@ -49,7 +49,7 @@ class QueueStore(Repository):
             rows = connection.execute(QUEUE).all()
         return [
             with_suspension({column.name: getattr(row, column.name) for column in SHOWN})
-            | _describe_size(row)
+            | describe_size(row)
             | {"position": position}
             for position, row in enumerate(rows, 1)
         ]
@@ -61,13 +61,13 @@ class QueueStore(Repository):
             return Counter(dict(connection.execute(counts).all()))
 
 
-def _describe_size(row: Any) -> dict[str, Any]:
+def describe_size(row: Any) -> dict[str, Any]:
     """Return the requested ranks and their resources, without validation: any release may have stored the spec."""
     layout = layout_from(row.desired_layout or row.whole_layout or row.layout or row.spec_layout) or Layout()
     sizes = {"ranks": Ranks.model_construct(**(row.spec_ranks or {})), "layout": layout, "goal": row.goal}
     spec = DEFAULTS.model_copy(update=sizes)
     return {
         "ranks": row.desired_ranks or spec.first_ranks,
-        "min_ranks": row.desired_ranks or spec.min_ranks,
+        "min_ranks": spec.min_ranks if row.is_pinned_by_user else row.desired_ranks or spec.min_ranks,
         "resources": Resources.model_construct(**(row.spec_resources or {})).wanted(),
     }

@@ -5,7 +5,7 @@ Each request is one transaction. After submission, the API never writes columns 
 
 import hashlib
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -15,15 +15,17 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import IntegrityError
 
 from service.control.state.job import OVER, SUBMITTED, TRAINS, Phase
-from service.control.state.teams import DEFAULT_TEAM
+from service.control.state.teams import DEFAULT_TEAM, Amounts, Team
 from service.errors import Conflict, InvalidFields, NotFound
 from service.store import tables as t
 from service.store.cleanup import refuse_deleted_key
 from service.store.engine import reading, writing_in_turn
 from service.store.identity import SHARED_OPERATOR, SHARED_USER
+from service.store.pins import load_commitments
 from service.store.repository import Repository, lock_job
 from service.store.reserve import spending_reserve
 from service.store.rows import columns_of
+from service.store.teams import lock_team
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.spec.coercion import check_storable
 from workers.common.spec.errors import field_error
@@ -32,6 +34,8 @@ from workers.common.spec.validation import check_labels
 
 USED_LINK_RETENTION = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""
+PinCheck = Callable[[Team, Mapping[str, Amounts]], Reason | None]
+"""Returns why a pin is refused, given the team and the resources that each of its other jobs takes."""
 
 
 class RequestStore(Repository):
@@ -117,9 +121,12 @@ class RequestStore(Repository):
                 text = Reason.of("drill_checkpoint", drill=drill, step=step or 0)
             add_event(connection, job, now, "SAVE", text)
 
-    def scale(self, job: str, ranks: int | None, now: datetime, user: str | None = None) -> None:
+    def scale(
+        self, job: str, ranks: int | None, now: datetime, user: str | None = None, check: PinCheck | None = None
+    ) -> None:
         """Pin the rank count, or enable autoscaling with None. `user` is None for an operator.
 
+        Raises InvalidFields if `check` refuses a new or higher pin. The checks of one team run one at a time.
         Raises Conflict if the job has ended, or if a user would change an operator's pin.
         """
         with writing_in_turn(self._engine) as connection:
@@ -127,6 +134,11 @@ class RequestStore(Repository):
             is_pinned_by_operator = row.desired_ranks is not None and not row.is_pinned_by_user
             if user is not None and is_pinned_by_operator:
                 raise Conflict(Reason.of("scale_operator_pin", job=job, ranks=in_ranks(row.desired_ranks)))
+            is_raised = (ranks or 0) > (row.desired_ranks or 0)
+            if check is not None and is_raised:
+                team = lock_team(connection, row.team)
+                if problem := check(team, load_commitments(connection, team.name, job)):
+                    raise InvalidFields(field_error("ranks", ranks, problem))
             update_desired_state(connection, job, desired_ranks=ranks, is_pinned_by_user=user is not None)
             if ranks is None:
                 text = Reason.of("unpinned")

@@ -83,6 +83,11 @@ def require_team(connection: Connection, team: str, names: sa.Select[Any] = TEAM
         )
 
 
+def lock_team(connection: Connection, name: str) -> Team:
+    """Return a team, and block its other writers, but no row that references it, until the transaction ends."""
+    return _load_team(connection, name, TEAMS.with_for_update(key_share=True))
+
+
 def _load_team(connection: Connection, name: str, teams: sa.Select[Any]) -> Team:
     row = connection.execute(teams.where(t.teams.c.name == name)).mappings().one_or_none()
     if row is None:

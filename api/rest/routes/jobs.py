@@ -8,6 +8,7 @@ import asyncio
 import time
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path, Query, Request, Response
@@ -160,15 +161,14 @@ def scale(job: str, body: Scale, back: Back, caller: Caller) -> JobView:
     Only an operator can exceed the team's quota or limit, or change a count that an operator has pinned.
     """
     ranks = None if body.ranks == "auto" else body.ranks
+    check = None
     if ranks is not None:
         view = JobView(**back.queries.job(job))
         spec = _effective_spec(view)
-        problem = check_scale_request(job, spec, ranks)
-        if problem is None and not caller.is_operator:
-            problem = check_user_pin(spec, ranks, back.teams.get(view.team))
-        if problem:
+        if problem := check_scale_request(job, spec, ranks):
             raise InvalidFields(field_error("ranks", ranks, problem))
-    back.requests.scale(job, ranks, back.now(), None if caller.is_operator else caller.name)
+        check = None if caller.is_operator else partial(check_user_pin, spec, ranks)
+    back.requests.scale(job, ranks, back.now(), None if caller.is_operator else caller.name, check)
     return JobView(**back.queries.job(job))
 
 

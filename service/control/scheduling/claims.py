@@ -91,6 +91,8 @@ class Claim:
     """Whether the job is about to be queued again, so that the capacity it releases is not spare for long."""
     usual_min_ranks: int | None = None
     """A resizable job's usual minimum size. `min_ranks` is larger while the job starts or changes its layout."""
+    unpinned_ranks: int = 0
+    """The size to which a job that a user has pinned can be shrunk beyond its team's quota, or 0 (see pins.py)."""
     bundle: int = 1
     """The number of actual ranks, all on one node, that each rank of this claim stands for (see constraints.py)."""
     replica: int = 1
@@ -193,6 +195,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         is_waiting=job.phase is Phase.WAITING and min_ranks > 0,
         is_restarting=_is_restarting(snapshot, now),
         usual_min_ranks=min(min_ranks, spec.min_ranks) if job.is_resizable and staying else None,
+        unpinned_ranks=_count_unpinned_ranks(job) if staying else 0,
         replica=spec.layout.ranks,
         group=spec.layout.tensor * spec.layout.weights if spec.layout.weights > 1 else 1,
         uses_partial_replica=_may_change_layout(job),
@@ -275,6 +278,16 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
     if job.may_choose_layout:
         requested_ranks -= requested_ranks % full.spec.layout.ranks
     return min_ranks, max(min_ranks, requested_ranks), max(min_ranks, max_ranks)
+
+
+def _count_unpinned_ranks(job: Job) -> int:
+    """Return the submitted size in full replicas, if a user's pin exceeds it and the job can shrink in place."""
+    if not job.is_pinned_by_user or job.phase not in TRAINS:
+        return 0
+    replica = job.spec.layout.ranks
+    ranks = replica * max(ceil(job.spec.first_ranks / replica), 1 + job.spec.redundancy)
+    can_shrink = not job.spec.script and job.in_full_layout() is job
+    return ranks if can_shrink and ranks < job.requested_ranks else 0
 
 
 def _resumes_without_loss(snapshot: Snapshot) -> bool:

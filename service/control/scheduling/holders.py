@@ -9,6 +9,8 @@ from workers.common.messages.reason import Reason, in_ranks, kind_of, kinds_in
 
 MAX_JOBS_NAMED = 3
 """Maximum number of jobs named, in descending order of rank count."""
+BOUND_CODES = SMALL_CLUSTER_CODES | {"held_by_limit", "exceeds_max_workers"}
+"""Codes that say that a job needs a larger cluster or limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +29,7 @@ class Holder:
 
 def waits_for_capacity(reason: Reason) -> bool:
     """Return whether a job waits for capacity held by other jobs, rather than for a larger cluster or limit."""
-    is_bounded = {*SMALL_CLUSTER_CODES, "held_by_limit", "exceeds_max_workers"} & kinds_in(reason)
+    is_bounded = BOUND_CODES & kinds_in(reason)
     return kind_of(reason) in ("needs", "missing") and not is_bounded
 
 

@@ -7,6 +7,7 @@ from service.control.scheduling.constraints import bind_constraints
 from service.control.scheduling.granting import Approval, Rounds
 from service.control.scheduling.ledger import Account, Ledger
 from service.control.scheduling.ordering import PastUsage, compute_past_shares, compute_weights, get_team, order_claims
+from service.control.scheduling.pins import relax_pins
 from service.control.scheduling.placement import FreeCapacity, to_units
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
@@ -25,7 +26,7 @@ class AllocationProblem:
         self.empty = FreeCapacity(self.binding.capacity)
         resources = {name for amounts in past.values() for name in amounts}
         self._shares = compute_past_shares(past, {name: self.empty.total(name) / UNIT for name in resources})
-        self.claims = self.order(self.binding.claims)
+        self.claims = self.order(relax_pins(self.binding.claims, config))
 
     def order(self, claims: Iterable[Claim]) -> list[Claim]:
         """Return the claims in queue order."""
