@@ -122,6 +122,7 @@ nav:
           - decisions/regroup.md
           - decisions/releases.md
           - decisions/checkpoints.md
+          - decisions/deletion.md
           - decisions/diagnosis.md
           - decisions/isolation.md
           - decisions/access.md
@@ -140,4 +141,5 @@ nav:
           - decisions/scheduler.md
           - decisions/autoscaling.md
           - decisions/object-storage.md
+          - decisions/ownership.md
           - decisions/dependencies.md

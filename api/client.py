@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 import httpx
 
-from service.settings import load_settings, read_token
+from service import presence
+from service.settings import Settings, is_same_file, load_original, load_settings, read_stored_settings, read_token
 from service.trust import pin_certificate
 from workers.common.jobfolder.data_files import open_sources, parse_data_field, split_folder
 from workers.common.jobfolder.jobfile import changed, of_script, read_spec, with_field
@@ -218,6 +219,19 @@ LARGE_UPLOAD_BYTES = 32 << 20
 """Above this data size, `finetune` has the model and the options checked before it uploads."""
 
 
+def _refuse_original(settings: Settings) -> None:
+    """Raise NotReachable if a copied home directory's address and tokens would reach the service of its original."""
+    original = load_original(settings.home)
+    if original is None or original.url != settings.url:
+        return
+    is_unused = not is_same_file(read_stored_settings(settings.home).home, settings.home)
+    if is_unused or presence.is_fresh(original.home):
+        raise NotReachable(
+            f"{settings.home} is a copy of {original.home}, whose address is {settings.url}; "
+            "give the copy its own with `muster up` or `muster configure --port`, or correct MUSTER_HOME"
+        )
+
+
 class Client(
     Uploader,
     UsersMethods,
@@ -247,9 +261,10 @@ class Client(
             token = read_token(home, role)
         except FileNotFoundError as error:
             raise NotReachable(f"Muster is not running in {home}; start it with `muster up`") from error
-        if settings.tls_cert is None:
-            return cls(settings.url, token)
-        return cls(settings.url, token, pin_certificate(settings.tls_cert))
+        _refuse_original(settings)
+        client = cls(settings.url, token, settings.tls_cert and pin_certificate(settings.tls_cert))
+        client._start_advice = presence.advise_start(home)
+        return client
 
     def is_ready(self) -> bool:
         """Return whether the API responds and a controller is active."""

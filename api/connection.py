@@ -80,6 +80,8 @@ class Connection:
     `ca` is the certificate file of a private CA, or an SSL context. It defaults to the file in MUSTER_CA_FILE.
     """
 
+    _start_advice = "start it with `muster up`"
+
     def __init__(self, url: str, token: str, ca: str | Path | ssl.SSLContext | None = None) -> None:
         headers = {"Authorization": f"Bearer {token}"}
         verify = _select_trust(ca or os.environ.get(CA_VARIABLE))
@@ -157,7 +159,7 @@ class Connection:
             if tls_error is not None:
                 raise TlsFailed(f"cannot connect to {url}: {explain_tls_error(tls_error, CA_REMEDY)}") from error
             if is_local_url(url) and "[SSL" not in str(error):  # after a TLS error, a server is running
-                raise NotReachable(f"Muster is not running at {url}; start it with `muster up`") from error
+                raise NotReachable(f"Muster is not running at {url}; {self._start_advice}") from error
             raise NotReachable(f"cannot connect to {url}: {error}; check the URL and your network") from error
         except httpx.HTTPError as error:
             is_dropped = isinstance(error, httpx.ReadError) or "without sending a response" in str(error)

@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -23,6 +24,8 @@ WILDCARD_TO_LOOPBACK = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 - compar
 """Wildcard addresses and their loopback equivalents."""
 MAX_RAY_PATH_BYTES = 43
 """Maximum length in bytes of Ray's session directory, so that its Unix socket paths stay within 107 bytes."""
+ORIGINAL_FILE = "original.path"
+"""In a copied home directory, the path of its original. Earlier releases would reject it as a field of the settings."""
 
 
 def service_mark(home: Path) -> str:
@@ -171,6 +174,8 @@ class Settings(BaseModel):
     def save(self) -> None:
         """Write settings.json."""
         self.home.mkdir(parents=True, exist_ok=True)
+        if (original := load_original(self.home)) is not None:
+            write_private(self.home / ORIGINAL_FILE, str(original.home))
         # During an upgrade, older processes reject unknown fields.
         optional = ("hub", "autoscaler", "joined", "public_url", "tls_cert", "tls_key", "isolation", "ray_tls")
         unset = {name for name in optional if not getattr(self, name)}
@@ -195,8 +200,56 @@ def write_private(path: Path, text: str) -> None:
 
 
 def load_settings(home: Path) -> Settings:
-    """Read settings.json. Raises FileNotFoundError if the home directory is not initialized."""
-    return Settings.model_validate(json.loads((home / "settings.json").read_text()))
+    """Read settings.json, also in a moved or copied directory. Raises FileNotFoundError if there is none."""
+    return relocate_settings(read_stored_settings(home), home.absolute())
+
+
+def read_stored_settings(folder: Path) -> Settings:
+    """Read settings.json with the paths of the home directory in which it was written."""
+    return Settings.model_validate(json.loads((folder / "settings.json").read_text()))
+
+
+def relocate_settings(settings: Settings, home: Path) -> Settings:
+    """Return the settings with each path in their home directory moved to `home`."""
+
+    def relocate(path: Path) -> Path:
+        return home / path.relative_to(settings.home) if path.is_relative_to(settings.home) else path
+
+    if settings.home == home:
+        return settings
+    moved: dict[str, object] = {name: relocate(value) for name, value in settings if isinstance(value, Path)}
+    if settings.isolation is not None:
+        shared = tuple(str(relocate(Path(path))) for path in settings.isolation.shared)
+        moved["isolation"] = replace(settings.isolation, shared=shared)
+    return settings.model_copy(update=moved)
+
+
+def load_original(home: Path) -> Settings | None:
+    """Return the settings of the home directory from which this one was copied, if this user can still read them."""
+    try:
+        source = read_stored_settings(home).home
+        if is_same_file(source, home) or not source.exists():
+            source = Path((home / ORIGINAL_FILE).read_text())
+        return None if is_same_file(source, home) else load_settings(source)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, ValueError):
+        return None
+
+
+def record_move(home: Path) -> None:
+    """Store the new path of a moved or copied home directory, so that its own copies can be recognized."""
+    if (home / "settings.json").exists() and not is_same_file(read_stored_settings(home).home, home):
+        load_settings(home).save()
+
+
+def forget_original(home: Path) -> None:
+    """Stop treating a home directory as a copy."""
+    record_move(home)
+    (home / ORIGINAL_FILE).unlink(missing_ok=True)
+
+
+def is_same_file(one: Path, other: Path) -> bool:
+    """Return whether both paths exist and lead to the same file or directory."""
+    return os.path.exists(one) and os.path.exists(other) and one.samefile(other)
 
 
 def decode_text(data: bytes) -> str:

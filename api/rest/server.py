@@ -3,6 +3,7 @@
 import gc
 import os
 import secrets
+import signal
 import ssl
 
 import structlog
@@ -15,7 +16,7 @@ from api.rest.tls import CertificateReloader, check_validity
 from service.backend import Backend
 from service.clock import utc_now
 from service.housekeeping.tasks import start_housekeeping
-from service.install.ownership import tie_at_startup
+from service.install.ownership import tie_at_startup, watch_ownership
 from service.install.storage_setup import SERVICE_TIMEOUTS, verify_at_startup
 from service.settings import Settings, read_token
 from service.store.engine import open_databases
@@ -78,6 +79,7 @@ def run_api(settings: Settings) -> int:
     # A large body triggers full garbage collections, which hold the GIL. Freezing excludes the startup objects.
     gc.freeze()
     start_housekeeping(backend)
+    watch_ownership(engines, settings.home, lambda: os.kill(os.getpid(), signal.SIGTERM))
     uvicorn.run(
         app,
         host=settings.listen,

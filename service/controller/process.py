@@ -15,11 +15,14 @@ import structlog
 
 from service.autoscaling.config import load_provider_config
 from service.clock import utc_now
+from service.cluster.port import Cluster
 from service.cluster.ray_cluster import RayCluster, connect
+from service.control.state.observation import Reporting
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, LeaseLost, StoreUnavailable
-from service.install.ownership import tie_at_startup
+from service.install.lifetime import wait_until
+from service.install.ownership import tie_at_startup, watch_ownership
 from service.install.storage_setup import verify_at_startup
 from service.settings import Settings
 from service.store.engine import migrate_databases, open_engines, wait_for_database
@@ -34,6 +37,7 @@ Result = TypeVar("Result")
 REQUEST_POLL_INTERVAL = timedelta(seconds=0.1)
 """Polling interval for the API's database writes. All other updates wake the loop immediately."""
 LEASE_POLL_SECONDS = 0.5
+MAX_TERMINATION_SECONDS = 60.0
 
 log = structlog.get_logger()
 
@@ -73,6 +77,8 @@ def run_controller(settings: Settings) -> int:
     holder = f"{socket.gethostname()}:{os.getpid()}"
     is_local = engine.dialect.name == "sqlite"
     lease = FileLease(settings.home / "controller.lock") if is_local else ClockLease(engine, holder)
+    is_storage_lost = threading.Event()
+    watch_ownership((engine, bulk), settings.home, is_storage_lost.set)
     log.info("ready to lead")
 
     def start_term() -> int:
@@ -96,7 +102,7 @@ def run_controller(settings: Settings) -> int:
     )
     reconciler.restart_timeouts()
     woken: frozenset[str] = frozenset()
-    while True:
+    while not is_storage_lost.is_set():
         with suppress(OSError):  # the supervisor expects no heartbeat while the disk refuses it
             settings.beat.touch()
         try:
@@ -113,3 +119,23 @@ def run_controller(settings: Settings) -> int:
             log.warning("deposed", why=str(error))
             return 3
         woken = cluster.wait(reconciler.pause(REQUEST_POLL_INTERVAL))
+    _stop_ranks(cluster)
+    return 1
+
+
+def _stop_ranks(cluster: Cluster) -> None:
+    """Terminate all ranks, which would keep saving checkpoints without a controller."""
+    if not wait_until(lambda: _end_all_hosts(cluster), MAX_TERMINATION_SECONDS):
+        log.error("some ranks may still write to the storage; stop their nodes")
+
+
+def _end_all_hosts(cluster: Cluster) -> bool:
+    """Begin to terminate each host. Return whether none is left."""
+    try:
+        names = cluster.names()
+    except ClusterUnavailable:
+        return False
+    for name in names:
+        observed = cluster.observe(name.job).get(name.number)
+        cluster.end(name, observed.report.node if isinstance(observed, Reporting) else "")
+    return not names

@@ -10,7 +10,7 @@ from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, Settings, service_mark
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
 from workers.common.wire.devices import list_cann_paths
-from workers.common.wire.forks import SCRATCH_VARIABLE
+from workers.common.wire.forks import INSTALLATION, SCRATCH_VARIABLE
 from workers.isolation.config import VARIABLE as ISOLATION_VARIABLE
 
 SERVICE = "MUSTER_SERVICE"
@@ -99,6 +99,7 @@ def service_environment(settings: Settings) -> dict[str, str]:
         | (_on_loopback() if settings.is_one_machine else _multi_node_health_checks())
         | {
             SERVICE: service_mark(settings.home),
+            INSTALLATION: service_mark(settings.home),
             CONFIG_VARIABLE: str(settings.home / CONFIG_FILE),
             "PYTHONPATH": build_python_path(),
             "PYTHONUNBUFFERED": "1",

@@ -9,7 +9,9 @@ from contextlib import suppress
 
 from service.errors import StorageMismatch, StoreUnavailable, Unsupported
 from service.install import lifetime
+from service.install.copies import require_independent
 from service.install.storage_setup import SERVICE_TIMEOUTS, report_as_unsupported
+from service.presence import refuse_second_host
 from service.settings import Settings
 from service.store.archive import MAIN
 from service.store.engine import disposing, open_engine
@@ -30,6 +32,7 @@ def prepare_switch(stored: Settings, wanted: Settings, progress: Progress) -> li
     """Make it safe to save the wanted settings, and return a report. Raises ServiceError."""
     has_source = not stored.database and (stored.home / MAIN).exists()
     with report_as_unsupported():
+        require_independent(wanted)
         if has_source:
             return _migrate(stored, wanted, progress)
         with suppress(StoreUnavailable, StorageUnavailable):  # each component checks again when it starts
@@ -47,6 +50,7 @@ def _check_target(wanted: Settings) -> None:
 
 
 def _migrate(stored: Settings, wanted: Settings, progress: Progress) -> list[str]:
+    refuse_second_host(stored.home)
     if lifetime.pid_of(stored.home) is not None:
         raise Unsupported("cannot migrate from SQLite while Muster is running; run `muster down` first")
     root = find_root(stored.home)

@@ -8,6 +8,7 @@ import stat
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from importlib.metadata import version
+from pathlib import Path
 
 import psutil
 
@@ -19,6 +20,7 @@ from service.install.ray_tls import find_tls_mismatch
 from service.install.reconciliation import compare_files, find_undecryptable
 from service.install.secret_files import RAY_TOKEN, ROLE_TOKENS, is_mounted
 from service.install.storage_setup import SERVICE_TIMEOUTS
+from service.presence import advise_start
 from service.settings import Settings
 from service.store.engine import open_engine, reading
 from service.store.identity import IdentityStore, describe_open_oidc, describe_unlimited_oidc
@@ -57,10 +59,10 @@ def examine(settings: Settings) -> Iterator[Finding]:
         return
     database = list(_check_database(settings))
     yield from database
-    name, is_listening, text = _check_port("ray", *settings.ray_endpoint)
+    name, is_listening, text = _check_port(settings.home, "ray", *settings.ray_endpoint)
     yield name, is_listening, text
     if settings.is_one_machine:
-        yield _check_port("api", settings.near, settings.api_port)
+        yield _check_port(settings.home, "api", settings.near, settings.api_port)
     yield from _check_storage(settings, sees_nodes=bool(is_listening))
     if all(passed for name, passed, _ in database if name == "database"):
         yield from _check_contents(settings)
@@ -69,7 +71,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
 def _check_joined_node(settings: Settings) -> Iterator[Finding]:
     """Check that the node's stored configuration, which may be outdated, still fits the head and the bucket."""
     why = find_tls_mismatch(settings)
-    yield ("ray", False, why) if why else _check_port("ray", *settings.ray_endpoint)
+    yield ("ray", False, why) if why else _check_port(settings.home, "ray", *settings.ray_endpoint)
     if (settings.home / CONFIG_FILE).exists():
         yield from _check_storage(settings, sees_nodes=False)
 
@@ -109,11 +111,11 @@ def _check_isolation(settings: Settings) -> Iterator[Finding]:
     yield from (("isolation", None, f"warning: {text}") for text in list_isolation_warnings(settings))
 
 
-def _check_port(name: str, host: str, port: int | str) -> Finding:
+def _check_port(home: Path, name: str, host: str, port: int | str) -> Finding:
     try:
         socket.create_connection((host, port), timeout=3).close()
     except OSError as error:
-        return name, False, f"cannot connect to {host}:{port} ({error}); start it with `muster up`"
+        return name, False, f"cannot connect to {host}:{port} ({error}); {advise_start(home)}"
     return name, True, f"listening on {host}:{port}"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from service.install.commands import build_python_path
-from service.settings import Settings
+from service.settings import Settings, is_same_file
 from workers.common.storage.config import CONFIG_FILE, KEY_VARIABLES
 
 HEARTBEAT_TIMEOUT_SECONDS = 30.0
@@ -39,7 +39,12 @@ def pid_of(home: Path) -> int | None:
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except (OSError, ValueError):
         return None
-    return pid if b"supervisor" in command and str(home).encode() in command else None
+    if b"supervisor" not in command:
+        return None
+    # The working directory follows a home directory that is moved while it is in use.
+    folder = Path(f"/proc/{pid}/cwd")
+    is_own = is_same_file(folder, home) if os.path.exists(folder) else str(home).encode() in command
+    return pid if is_own else None
 
 
 def start_detached(home: Path, *arguments: str) -> int:

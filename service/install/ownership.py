@@ -1,18 +1,24 @@
-"""The startup check that the storage belongs to the database. See service/store/ownership.py."""
+"""The checks, at startup and afterwards, that the storage belongs to the database. See service/store/ownership.py."""
 
+import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import structlog
 
-from service.errors import StorageMismatch, StoreUnwritable
+from service.errors import StorageMismatch, StoreUnavailable, StoreUnwritable
+from service.install.copies import require_independent
 from service.install.storage_setup import SERVICE_TIMEOUTS
+from service.settings import load_settings, record_move
 from service.store.engine import RETRY_SECONDS, Engines, wait_for_database
 from service.store.ownership import OwnershipStore
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable, StorageError, StorageUnavailable
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
+
+WATCH_SECONDS = 3.0
 
 log = structlog.get_logger()
 
@@ -26,6 +32,7 @@ def tie_at_startup(engines: Engines, home: Path) -> bool:
     ownership = OwnershipStore(engines[0], open_home_storage(home, SERVICE_TIMEOUTS), root)
     while True:
         try:
+            _check_home(home)
             wait_for_database(lambda: _tie_if_writable(ownership))
         except StorageUnavailable as error:
             if wait_for_database(ownership.load).storage != root:
@@ -36,6 +43,41 @@ def tie_at_startup(engines: Engines, home: Path) -> bool:
             log.error("the storage cannot be used", why=str(error))
             return False
         return True
+
+
+def watch_ownership(engines: Engines, home: Path, stop: Callable[[], None]) -> None:
+    """Call `stop` from a background thread once another database has taken over the storage."""
+    ownership = OwnershipStore(engines[0], open_home_storage(home, SERVICE_TIMEOUTS), find_root(home))
+
+    def watch() -> None:
+        successor = wait_for_successor(ownership)
+        log.error("the storage cannot be used", why=f"{successor} has taken over the storage")
+        stop()
+
+    threading.Thread(target=watch, name="ownership", daemon=True).start()
+
+
+def wait_for_successor(ownership: OwnershipStore) -> str:
+    """Return the new owner once two consecutive checks name it: a new key reaches the marker before the row."""
+    previous = ""
+    while True:
+        time.sleep(WATCH_SECONDS)
+        try:
+            successor = ownership.find_successor()
+        except (StorageError, StoreUnavailable, OSError):  # an outage proves nothing, and the component reports it
+            continue
+        if successor and successor == previous:
+            return successor
+        previous = successor
+
+
+def _check_home(home: Path) -> None:
+    if (home / "settings.json").exists():
+        require_independent(load_settings(home))
+    try:
+        record_move(home)
+    except OSError as error:
+        log.warning("the new path of the home directory will be saved at the next start", why=str(error))
 
 
 def _tie_if_writable(ownership: OwnershipStore) -> None:

@@ -9,8 +9,10 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from service.errors import ServiceError, StoreUnavailable, Unsupported
+from service.errors import ServiceError, StorageMismatch, StoreUnavailable, Unsupported
+from service.housekeeping.deletion import Deleter
 from service.install import lifetime
+from service.install.copies import require_independent, shares_database
 from service.install.home import check_database, create_home, prepare
 from service.install.reconciliation import (
     NameListing,
@@ -22,19 +24,28 @@ from service.install.reconciliation import (
 )
 from service.install.secret_files import OIDC_SECRET, ROLE_TOKENS
 from service.install.storage_setup import SERVICE_TIMEOUTS, StorageOptions, configure_storage, report_as_unsupported
-from service.settings import Settings, load_settings
+from service.presence import refuse_second_host
+from service.settings import (
+    Settings,
+    forget_original,
+    load_original,
+    load_settings,
+    read_stored_settings,
+    relocate_settings,
+)
 from service.store.archive import BUCKET, DUMP, SETTINGS, extract_archive
-from service.store.backup import has_leader, hide_password, replace_databases
+from service.store.backup import find_leader, hide_password, replace_databases
+from service.store.checkpoints import CheckpointStore
 from service.store.cleanup import CleanupStore
 from service.store.engine import disposing, migrate, open_engine
 from service.store.grants import salvage_grants
-from service.store.ownership import OwnershipStore
+from service.store.ownership import OwnershipStore, salvage_ownership
 from service.store.references import ReferenceStore
 from service.store.withdrawals import CarryOver, carry_over
 from workers.common.errors import StorageError
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import CONFIG_FILE, find_root
-from workers.common.storage.lineage import abandon, folder
+from workers.common.storage.lineage import folder
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +76,13 @@ def restore_backup(home: Path, source: Path, options: RestoreOptions, now: datet
         settings = current or _adopt_settings(staging, home)
         settings = _choose_database(settings, staging, options, is_new_home=current is None)
         check_database(settings)
+        with report_as_unsupported():
+            require_independent(settings)
         require_stopped(settings)
         if current is None or options.storage != StorageOptions():
             configure_storage(home, _choose_storage(home, staging, options.storage), options.environment)
+        with report_as_unsupported():
+            adopts = _needs_new_key(current, settings)
         newer = salvage_grants((current or settings).database_url)
         amend = partial(carry_over, newer=newer, undeleted=options.undelete, stored=_list_stored_jobs(home), now=now)
         carried, kept, notes = replace_databases(settings, staging, amend)
@@ -75,19 +90,33 @@ def restore_backup(home: Path, source: Path, options: RestoreOptions, now: datet
     report = [Section(f"restored jobs, events and metrics from {source}{before}"), *map(Section, notes)]
     if current is None:
         report.append(_describe_new_home(settings, carried))
-    if current is None or load_settings(home) != settings:
+    if current is None or read_stored_settings(home) != settings:
         prepare(settings)
-    has_moved = current is not None and current.database != settings.database
-    return [*report, *_describe_withdrawals(carried), *_check_restored(settings, now, has_moved)]
+    return [*report, *_describe_withdrawals(carried), *_check_restored(settings, now, adopts)]
+
+
+def _needs_new_key(current: Settings | None, restored: Settings) -> bool:
+    """Return whether a restore replaces the storage's owner, which is consent, but cannot inherit its key."""
+    storage = open_home_storage(restored.home, SERVICE_TIMEOUTS)
+    found = salvage_ownership((current or restored).database_url, storage, find_root(restored.home))
+    if found is None or not found.is_owned:
+        return False
+    if found.marker is None:
+        return not found.tie.is_restored  # repeating a restore is not consent
+    has_moved = current is None or current.database != restored.database
+    return has_moved or not (restored.database or found.is_same_place)
 
 
 def _load_current_settings(home: Path) -> Settings | None:
     """Return the settings of a stopped installation, or None in an empty home directory."""
     if not (home / SETTINGS).exists():
         return None
-    settings = _move_home(load_settings(home), home)  # the directory may be a copy from another path
+    settings = load_settings(home)
     if settings.joined:
         raise Unsupported(f"{home} belongs to a node that joined {settings.joined}; set another MUSTER_HOME")
+    original = load_original(home)
+    if original is not None and shares_database(settings, original):
+        return settings  # it cannot have started, and the original may keep running
     with suppress(StoreUnavailable):  # --database may replace a server that is gone
         require_stopped(settings)
     return settings
@@ -95,31 +124,24 @@ def _load_current_settings(home: Path) -> Settings | None:
 
 def require_stopped(settings: Settings) -> None:
     """Raise Unsupported if the service runs on any machine, since it would keep using stale rows."""
+    refuse_second_host(settings.home)
     if lifetime.pid_of(settings.home) is not None:
         raise Unsupported("Muster is running; run `muster down` first")
-    has_controller = has_leader(settings.database) if settings.database else lifetime.is_serving(settings)
+    leader = find_leader(settings.database) if settings.database else None
+    has_controller = leader is not None if settings.database else lifetime.is_serving(settings)
     if has_controller:
-        raise Unsupported("a controller is active; stop every `muster serve`, and try again in 30 seconds")
+        where = f" on the host {leader}" if leader else ""
+        raise Unsupported(f"a controller is active{where}; stop every `muster serve`, and try again in 30 seconds")
 
 
 def _adopt_settings(staging: Path, home: Path) -> Settings:
     if not (staging / SETTINGS).exists():
         return Settings(home=home)
     try:
-        return _move_home(load_settings(staging), home)
+        return relocate_settings(read_stored_settings(staging), home)
     except ValueError as error:
         remedy = "restore it with the release that wrote it, or run `muster up` and `muster down` first"
         raise Unsupported(f"the backup's {SETTINGS} is invalid or from a newer Muster; {remedy}") from error
-
-
-def _move_home(settings: Settings, home: Path) -> Settings:
-    """Return the settings with each path in their home directory moved to `home`."""
-    moved = {
-        name: home / value.relative_to(settings.home)
-        for name, value in settings
-        if isinstance(value, Path) and value.is_relative_to(settings.home)
-    }
-    return settings.model_copy(update=moved)
 
 
 def _choose_database(settings: Settings, staging: Path, options: RestoreOptions, is_new_home: bool) -> Settings:
@@ -208,13 +230,18 @@ def _describe_withdrawals(carried: CarryOver) -> Iterator[Section]:
         )
 
 
-def _check_restored(settings: Settings, now: datetime, has_moved: bool) -> Iterator[Section]:
+def _check_restored(settings: Settings, now: datetime, adopts: bool) -> Iterator[Section]:
     """Check the secrets and the files. The restore has succeeded, so an error is only a warning."""
     with disposing(open_engine(settings.database_url)) as engine:
         try:
             if undecryptable := [*find_undecryptable(ReferenceStore(engine), settings.home)]:
                 yield Section("Warning: the key of the secrets is missing or has changed:", undecryptable)
-            yield from reconcile(settings, now, adopts=has_moved)  # the previous database must not be used again
+            if adopts:
+                with report_as_unsupported():
+                    OwnershipStore(engine, open_home_storage(settings.home), find_root(settings.home)).take_over(now)
+            yield from reconcile(settings, now)
+        except StorageMismatch as error:
+            yield Section(f"Warning: {error}. Until then, Muster does not start here.")
         except ServiceError as error:
             yield Section(f"Warning: {error}. Fix this, and run `muster storage reconcile` before you start Muster.")
 
@@ -233,12 +260,16 @@ def reconcile(
     store = ReferenceStore(engine)
     report: list[Section] = []
     with disposing(engine), disposing(bulk), report_as_unsupported():
+        if not adopts:
+            require_independent(settings)
         storage = open_home_storage(settings.home)
         ownership = OwnershipStore(engine, storage, find_root(settings.home))
         if adopts and not ownership.has_schema():
             migrate(engine, "truth")
             migrate(bulk, "bulk")
         _tie_to_storage(ownership, adopts, now)
+        if adopts:
+            forget_original(settings.home)
         catch_up(store, storage, now)
         found = compare_files(store, storage)
         if forgets_missing and found.missing_checkpoints:
@@ -249,7 +280,7 @@ def reconcile(
         if deletes_orphans and found.list_orphaned():
             for job in found.orphaned_jobs:
                 CleanupStore((engine, bulk)).purge_records(job)
-                abandon(storage, job)
+                Deleter(CheckpointStore(engine), storage).delete_job(job)
             report.append(_describe_deletion(found))
             found = replace(found, orphaned_jobs=(), orphaned_inputs=())
         # While files are missing, the operator may still copy a storage that has orphans.

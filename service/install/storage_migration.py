@@ -1,17 +1,21 @@
 """Migration of an installation from its storage folder to a bucket: copy, verify, and then switch.
 
-The folder is never modified. Until the switch, a marker in the bucket identifies its objects as an unfinished copy of
-this folder, which the next run may complete or correct.
+The jobs' files are never modified. Until the switch, a marker in the bucket identifies its objects as an unfinished
+copy of this folder, which the next run may complete or correct.
 """
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from service.control.state.job import Phase
 from service.errors import Unsupported
 from service.install import lifetime
+from service.install.copies import require_independent
 from service.install.storage_setup import SERVICE_TIMEOUTS, report_as_unsupported, save_storage
+from service.presence import refuse_second_host
 from service.settings import Settings, service_mark
 from service.store.engine import disposing, open_databases
 from service.store.ownership import OwnershipStore
@@ -35,10 +39,14 @@ Progress = Callable[[int, int], None]
 
 def migrate_storage(settings: Settings, config: S3Config, progress: Progress) -> None:
     """Copy and verify everything, and switch the installation to the bucket. Raises Unsupported."""
+    with report_as_unsupported():
+        require_independent(settings)
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     with disposing(engine), disposing(bulk), report_as_unsupported():
         # The marker is copied like any object. Without one, the bucket is tied at the next start.
-        OwnershipStore(engine, open_home_storage(settings.home), find_root(settings.home)).check()
+        ownership = OwnershipStore(engine, open_home_storage(settings.home), find_root(settings.home))
+        if ownership.check().marker is not None:
+            ownership.tie()  # in a copied home directory, the marker still names the original
         _migrate(settings, config, StorageUsageStore(engine), progress)
 
 
@@ -49,9 +57,12 @@ def _migrate(settings: Settings, config: S3Config, usage: StorageUsageStore, pro
     source = FolderStorage(settings.storage)
     if jobs and not source.list("bundles"):  # the switch would succeed with an empty bucket
         raise Unsupported(f"{settings.storage} has none of the jobs' files; mount or restore it, and run this again")
+    _refuse_linked_folders(settings.storage)
+    _refuse_orphaned_workspaces(source, jobs)
     config = select_condition(config, SERVICE_TIMEOUTS)
     target = open_storage(config.url, config)
-    _claim_target(target, config.url, service_mark(settings.home).encode())
+    # A home directory on another machine may have the same path, and must not delete the objects of this one.
+    _claim_target(target, config.url, f"{service_mark(settings.home)}-{settings.home.stat().st_ino}".encode())
     keys = _map_keys(source)
     _copy_objects(source, target, keys, progress)
     for job in jobs:
@@ -70,9 +81,28 @@ def _list_idle_jobs(settings: Settings, usage: StorageUsageStore) -> Sequence[St
     if active := [job.id for job in jobs if job.phase is not Phase.WAITING and not job.phase.is_terminal]:
         named = ", ".join(active[:MAX_JOBS_NAMED]) + (", ..." if len(active) > MAX_JOBS_NAMED else "")
         raise Unsupported(f"jobs are running: {named}; pause them with `muster pause JOB`, and then stop Muster")
+    refuse_second_host(settings.home)
     if lifetime.pid_of(settings.home) is not None or lifetime.is_serving(settings):
         raise Unsupported("cannot migrate while Muster is running; run `muster down`, or stop every `muster serve`")
     return jobs
+
+
+def _refuse_linked_folders(root: Path) -> None:
+    """Raise Unsupported for a link to a folder, whose files no listing finds. A script's own links are copied."""
+    for parent, folders, _ in os.walk(root):
+        for path in (Path(parent, name) for name in folders):
+            if path.is_symlink() and not is_workspace_file(str(path.relative_to(root))):
+                raise Unsupported(f"{path} is a link, so its files would not be copied; replace it with the folder")
+
+
+def _refuse_orphaned_workspaces(source: FolderStorage, jobs: Sequence[StoredJob]) -> None:
+    """Raise Unsupported for the working directory of an unknown job, which cannot be copied without its bundle."""
+    stored = {key.split("/")[1] for key in source.list("jobs") if is_workspace_file(key)}
+    if orphans := sorted(stored - {job.id for job in jobs}):
+        raise Unsupported(
+            f"{source.place('jobs')} has scripts' files that would not be copied, because the database lacks their "
+            f"jobs: {', '.join(orphans)}; move these folders away, or see `muster storage reconcile`"
+        )
 
 
 def _claim_target(target: Storage, url: str, mark: bytes) -> None:

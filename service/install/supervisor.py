@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
@@ -25,8 +26,17 @@ from service.install.commands import SERVICE, Component, Part, command_of, servi
 from service.install.crash_logs import read_last_error
 from service.install.isolation import describe_isolation, protect_node_folders
 from service.install.lifetime import answers, wait_until
+from service.presence import (
+    RENEWAL_SECONDS,
+    announce_host,
+    find_live_host,
+    read_other_host,
+    renew_presence,
+    withdraw_host,
+)
 from service.settings import Settings, service_mark
 from workers.common.storage.disks import CAUSES, probe_disk
+from workers.common.wire.forks import INSTALLATION
 from workers.host.process import kill_marked, marked, marks_below
 from workers.isolation.config import NodeIsolation
 from workers.isolation.leases import end_all_leases, kill_unassigned, list_leases
@@ -87,6 +97,46 @@ class Supervisor:
         except BlockingIOError:
             log.error("components are already running here", parts=self.parts, home=str(self.settings.home))
             return 2
+        os.environ[INSTALLATION] = service_mark(self.settings.home)  # `marked` then ignores other installations
+        if "ray" not in self.parts:
+            return self._run_components()
+        if (other := find_live_host(self.settings.home)) is not None:
+            log.error("the home directory is in use", why=other.describe(self.settings.home))
+            return 2
+        with self._holding_home():
+            return self._run_components()
+
+    @contextlib.contextmanager
+    def _holding_home(self) -> Iterator[None]:
+        """Show other hosts that this one runs the Ray head, and shut down if one of them takes over."""
+        home = self.settings.home
+        command = "up" if self.parts == ONE_MACHINE and self.settings.is_one_machine else "serve"
+        is_done = threading.Event()
+
+        def renew() -> None:
+            while not is_done.wait(RENEWAL_SECONDS):
+                if (other := renew_presence(home, command)) is not None:
+                    log.error("another host has taken over the home directory", why=other.describe(home))
+                    self.has_failed = True
+                    self.is_ending = True
+                    return
+
+        announce_host(home, command)
+        thread = threading.Thread(target=renew, name="presence", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_done.set()
+            thread.join()
+            withdraw_host(home)
+
+    @property
+    def _is_replaced(self) -> bool:
+        """Whether another host now runs the Ray head, and so owns the files in the home directory."""
+        return "ray" in self.parts and read_other_host(self.settings.home) is not None
+
+    def _run_components(self) -> int:
         # Orphans of a killed supervisor would still hold ports, the lease and memory.
         kill_marked(self._mark, name=SERVICE)
         self._prepare_isolation()
@@ -249,7 +299,8 @@ class Supervisor:
                     service.popen.wait(GRACE if service.name in RAY else 3.0)
                 _end_session(service.popen.pid)
         kill_marked(self._mark, name=SERVICE)
-        if "ray" in self.parts:  # no controller runs without the head, but a recent heartbeat would block `configure`
+        # No controller runs without the head, but a recent heartbeat would block `configure`.
+        if "ray" in self.parts and not self._is_replaced:
             with contextlib.suppress(OSError):  # missing, or on a read-only disk
                 self.settings.beat.unlink()
         if not set(self.parts) & RAY:
@@ -262,7 +313,8 @@ class Supervisor:
         if (node := self.settings.node_isolation) is not None:
             end_all_leases(node)
         kill_marked(*marks_below(self.settings.scratch), below=self.settings.scratch)
-        shutil.rmtree(self.settings.scratch, ignore_errors=True)
+        if not self._is_replaced:
+            shutil.rmtree(self.settings.scratch, ignore_errors=True)
 
 
 def _watch_teams(node: NodeIsolation) -> None:

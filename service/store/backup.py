@@ -23,7 +23,7 @@ from service.store.archive import BUCKET, DUMP, MAIN, METRICS, SETTINGS, write_a
 from service.store.engine import VERSION_TABLES, Schema, disposing, is_newer, open_engine, upgrade, writing
 from service.store.lease import clock
 from service.store.own_tables import drop_tables, find_own_tables, is_installed, list_versioned_tables
-from service.store.ownership import mark_restored
+from service.store.ownership import load_tie, mark_restored
 from service.store.postgres_dump import NO_TABLES, load_tables, write_dump
 from service.store.tables import lease
 from service.store.transfer import FILES, lock_sources, transfer_rows
@@ -168,6 +168,7 @@ def _replace_postgres(
         lift_timeouts(connection)
         if existing := find_own_tables(connection):
             _dump_previous(settings.database, previous / DUMP)
+        replaced = load_tie(connection)
         drop_tables(connection, existing)  # including those that are newer than the backup, which migrations recreate
         notes: list[str] = []
         if (folder / DUMP).exists():
@@ -177,7 +178,7 @@ def _replace_postgres(
             with lock_sources(folder) as sources:
                 notes = transfer_rows(sources, connection, lambda *_: None)
         connection.execute(sa.update(lease).values(until=None))  # the backup's leader is gone
-        mark_restored(connection)
+        mark_restored(connection, replaced.key)
         result = amend(connection)
         kept = _keep_previous(previous, settings.home) if existing else None
         return result, kept, notes
@@ -212,11 +213,13 @@ def _check_schema(connection: Connection, schema: Schema) -> None:
         raise Unsupported("a newer Muster wrote this backup; restore it with that version or a later one")
 
 
-def has_leader(url: str) -> bool:
-    """Return whether a controller on any machine holds the lease of a PostgreSQL database."""
+def find_leader(url: str) -> str | None:
+    """Return the host of the controller that holds the lease of a PostgreSQL database, if any does."""
     with open_transaction(url) as connection:
-        until = connection.scalar(sa.select(lease.c.until)) if is_installed(connection) else None
-        return until is not None and until > clock(connection)
+        if not is_installed(connection):
+            return None
+        holder = connection.scalar(sa.select(lease.c.holder).where(lease.c.until > clock(connection)))
+        return None if holder is None else str(holder).rsplit(":", 1)[0]
 
 
 def hide_password(url: str) -> str:

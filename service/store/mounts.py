@@ -82,13 +82,23 @@ def _has_data(file: Path) -> bool:
     return os.path.isfile(file) and file.stat().st_size > 0  # a backup by 0.2.0 left empty files in such a home
 
 
+def is_mount_point(path: Path) -> bool:
+    """Return whether a path is a mount point. `os.path.ismount` misses a bind mount within one file system."""
+    lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
+    return path.resolve() in (_decode_point(line.split(" ")[1]) for line in lines)
+
+
+def _decode_point(point: str) -> Path:
+    return Path(ESCAPED.sub(lambda code: chr(int(code[1], 8)), point))
+
+
 def kind_of(path: Path, mounts: str) -> str:
     """Return the file system type of a path. The last mount on a mount point hides earlier ones."""
     filesystem = ""
     depth = 0
     for line in mounts.splitlines():
         _, point, kind, *_ = line.split(" ")
-        place = Path(ESCAPED.sub(lambda code: chr(int(code[1], 8)), point))
+        place = _decode_point(point)
         if path.is_relative_to(place) and len(place.parts) >= depth:
             filesystem = kind
             depth = len(place.parts)

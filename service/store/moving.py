@@ -20,6 +20,7 @@ from service.store.ownership import (
 )
 from service.store.tables.ownership import installation
 from service.store.transfer import FILES, Progress, lock_sources, transfer_rows
+from workers.common.storage.config import find_root
 from workers.common.storage.interface import Storage
 
 UNUSED_ROWS = {"jobs": 0, "tombstones": 0, "bundles": 0, "audit": 0, "tokens": 0, "users": 1, "teams": 1}
@@ -51,7 +52,7 @@ def move_database(home: Path, key: str, target: Engine, storage: Storage, progre
             raise Unsupported(f"cannot migrate from SQLite: {str(error.orig).strip()[:300]}") from error
         # Otherwise the source could start during an outage of the storage.
         sources["truth"].execute(f"UPDATE {installation.name} SET storage = ''")  # noqa: S608
-        write_marker(storage, copy.key, target)
+        write_marker(storage, copy.key, target, find_root(home))
     return notes
 
 

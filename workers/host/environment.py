@@ -13,7 +13,7 @@ from workers.common.wire.devices import (
     is_simulated,
     list_cann_paths,
 )
-from workers.common.wire.forks import FIXED, JOB_PYTHONPATH, MARK
+from workers.common.wire.forks import FIXED, INSTALLATION, JOB_PYTHONPATH, MARK
 from workers.common.wire.hub_access import HubAccess
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
@@ -44,6 +44,7 @@ ALLOWED = (
     LIMIT_VARIABLE,
     CONFORMANCE_VARIABLE,
     DEBUG_VARIABLE,
+    INSTALLATION,
 )
 """Variables inherited from the host. All others, including service secrets, are dropped."""
 ALLOWED_PREFIXES = ("HCCL_", "NCCL_")

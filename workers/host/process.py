@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 
 from workers.common.wire.activity import provide_page
-from workers.common.wire.forks import GROUP_FILE, MARK, Fork
+from workers.common.wire.forks import GROUP_FILE, INSTALLATION, MARK, Fork
 from workers.common.wire.reports import Exit
 from workers.host.cann import CACHE_VARIABLE, prepare_kernel_cache
 from workers.host.environment import LATE
@@ -171,10 +171,18 @@ def marked(*marks: str, name: str = MARK, below: Path | None = None) -> list[psu
     for process in psutil.process_iter():
         with contextlib.suppress(OSError, psutil.Error):
             environ = Path(f"/proc/{process.pid}/environ").read_bytes().split(b"\0")
-            is_ours = wanted.intersection(environ) or (below is not None and _is_of_rank(process, below))
+            has_mark = wanted.intersection(environ) and not _is_of_other_installation(environ)
+            is_ours = has_mark or (below is not None and _is_of_rank(process, below))
             if is_ours and process.pid != os.getpid() and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
     return found
+
+
+def _is_of_other_installation(environ: list[bytes]) -> bool:
+    """Return whether an environment names another installation. Ranks of release 0.5.0 name none."""
+    prefix = f"{INSTALLATION}=".encode()
+    own = os.environ.get(INSTALLATION, "").encode()
+    return bool(own) and any(entry.startswith(prefix) and entry != prefix + own for entry in environ)
 
 
 def _is_of_rank(process: psutil.Process, below: Path) -> bool:

@@ -32,12 +32,14 @@ from api.connection import drop_none
 from api.credentials import URL, find_credentials
 from service.install import lifetime
 from service.install.commands import Part
+from service.install.copies import refuse_second_service, require_independent
 from service.install.database_check import check_server
 from service.install.home import check_database, create_home, is_free, make_writable, prepare
 from service.install.isolation import check_isolation
 from service.install.secret_files import check_secrets, link_secrets
 from service.install.storage_setup import StorageOptions, build_config, configure_storage, report_as_unsupported
-from service.settings import Settings, find_temporary_folder, load_settings
+from service.presence import find_live_host, read_other_host, refuse_second_host
+from service.settings import Settings, find_temporary_folder, load_original, load_settings
 from workers.common.jobfolder.names import did_you_mean
 from workers.common.storage.config import CONFIG_FILE, load_config
 
@@ -66,6 +68,7 @@ def up(
 ) -> None:
     """Start Muster on this machine. Omitted options keep their previous values."""
     folder = home()
+    refuse_second_host(folder)
     if lifetime.pid_of(folder) is not None:
         isolation = load_settings(folder).isolation
         if isolating.apply(isolation) != isolation:
@@ -79,11 +82,14 @@ def up(
     wanted = _merge_settings(
         flags, isolating, cpus=cpus, database=database, ray_address="", local=local and local.absolute()
     )
+    with report_as_unsupported():
+        require_independent(wanted, runs_ray=True)
     if problem := make_writable(folder):
         err.print(f"warning: {problem}, for example with `muster storage usage` and `muster delete`")
     check_isolation(wanted)
     # The service waits for its known database, as after a reboot. A new one is more likely to be mistyped.
     settings = _prepare_home(wanted, s3.options, allows_outage=wanted.database == _load_stored_settings().database)
+    refuse_second_service(settings)
     show_isolation(settings)
     show_npu_warnings()
     if label is not None:
@@ -114,6 +120,7 @@ def _note_other_service(settings: Settings) -> None:
 def down() -> None:
     """Stop Muster. Jobs resume from their latest checkpoints at the next `muster up`."""
     folder = home()
+    refuse_second_host(folder, "stop it there")
     pid = lifetime.pid_of(folder)
     if pid is None:
         out.print("not up")
@@ -179,10 +186,9 @@ def configure(
     wanted = _merge_settings(flags, isolating, ray_address=ray, database=database, local=local)
     stored = _load_stored_settings()
     changed = ", ".join(_list_changes(stored, wanted, s3.options))
-    is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(stored)
-    if changed and is_running and not force:
+    if changed and not force and (running := _describe_running(stored)):
         raise ValueError(
-            f"Muster is running in {wanted.home}, and this would change its settings: {changed}. "
+            f"{running}, and this would change its settings: {changed}. "
             "Stop it first, set another MUSTER_HOME, or pass --force and restart all of its processes"
         )
     existed = (wanted.home / "settings.json").exists()
@@ -194,6 +200,23 @@ def configure(
     if changed and existed:
         err.print(f"changed: {changed}; each process reads the new settings when it starts")
     out.print(str(settings.home / "settings.json"))
+
+
+def _describe_running(stored: Settings) -> str:
+    """Return where the service is running, or an empty string if it is stopped."""
+    if (other := find_live_host(stored.home)) is not None:
+        return other.describe(stored.home)
+    is_running = lifetime.pid_of(stored.home) is not None or lifetime.is_serving(stored)
+    return f"Muster is running in {stored.home}" if is_running else ""
+
+
+def _check_home_for(parts: list[str], settings: Settings) -> None:
+    """Refuse a dependent copy, a second Ray head, and any component beside another host's `muster up`."""
+    with report_as_unsupported():
+        require_independent(settings, runs_ray="ray" in parts or "node" in parts)
+    other = read_other_host(settings.home)
+    if other is not None and ("ray" in parts or other.command == "up"):
+        refuse_second_host(settings.home)
 
 
 @command
@@ -219,6 +242,7 @@ def serve(
     settings = load_settings(home())
     if settings.joined and parts != ["node"]:
         raise ValueError(f"{home()} belongs to a node that joined {settings.joined}; it can only serve node")
+    _check_home_for(parts, settings)
     export_labels(label, load_labels(home()) if settings.joined else "")
     check_secrets(home(), parts)
     if "node" in parts:
@@ -235,6 +259,8 @@ def serve(
 def _prepare_home(wanted: Settings, s3: StorageOptions, *, allows_outage: bool) -> Settings:
     """Verify the storage, and only then write the settings, so that a refused command leaves none to start with."""
     check_database(wanted)
+    with report_as_unsupported():
+        require_independent(wanted)
     if warning := check_server(wanted.database, allows_outage=allows_outage):
         err.print(f"warning: {warning}")
     create_home(wanted.home)
@@ -302,7 +328,9 @@ def _choose_port(wanted: int | None, listen: str | None) -> int | None:
     stored = _load_stored_settings()
     address = listen or stored.listen
     if wanted is None:
-        return None if is_free(stored.api_port, address) else 0
+        original = load_original(stored.home)
+        is_originals = original is not None and original.api_port == stored.api_port  # its clients would reach the copy
+        return None if is_free(stored.api_port, address) and not is_originals else 0
     if wanted and not is_free(wanted, address):
         raise ValueError(f"port {wanted} is in use; choose another, or omit --port to pick a free one")
     return wanted

@@ -16,7 +16,7 @@ from service.housekeeping.tasks import purge_deleted_jobs
 from service.install import doctor, reconciliation
 from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_setup import StorageOptions
-from service.settings import Settings
+from service.settings import Settings, load_settings
 from service.store import tables as t
 from service.store.audit_log import AuditLogFilter
 from service.store.backup import back_up
@@ -378,7 +378,11 @@ def test_an_empty_home_takes_the_endpoint_from_the_backup(tmp_path, request, sto
         site.storage.put("jobs/later/result.json", b"{}")
         with pytest.raises(Unsupported, match=f"files are in {config.url} at {config.endpoint}"):
             restore(archive)
-        report = restore(archive, storage=StorageOptions(config.url), environment=server.environment())
+        options = {"storage": StorageOptions(config.url), "environment": server.environment()}
+        for _ in range(2):
+            assert "folders of unknown jobs" not in restore(archive, **options), "the bucket has another owner"
+        reconcile(load_settings(home), site.now, adopts=True)
+        report = restore(archive, **options)
     assert load_config(home / CONFIG_FILE) == config
     assert (report["missing checkpoints"], report["folders of unknown jobs"]) == (
         [f"{job} (job) step 8"],
