@@ -41,7 +41,7 @@ from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_summaries, retire, select_kept
 from workers.common.storage.retrying import locate_client
-from workers.common.storage.verifying import find, find_best_step
+from workers.common.storage.verifying import find, find_best_step, find_survivor, supersedes
 from workers.common.wire.frames import read_frame, send_frame, unpack
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
 from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict, merge_notes
@@ -220,9 +220,11 @@ class LocalRun:
         try:
             saved = [entry for entry in read_summaries(storage, "local") if isinstance(entry, Checkpoint)]
             policy = self.spec.checkpoint
-            needed = select_kept(saved, {saved[-1].number}, policy.keep_every, policy.keep_at)
+            if (survivor := find_survivor(storage, "local", {saved[-1].number})) is None:
+                return
+            needed = select_kept(saved, {survivor.number}, policy.keep_every, policy.keep_at)
             for entry in saved[: -policy.keep]:
-                if entry.number not in needed:
+                if entry.number not in needed and supersedes(survivor, entry):
                     retire(storage, "local", entry.number)
         except (OSError, WorkerError) as error:
             self.wrote(self.ranks.index(rank), f"Muster: cannot delete old checkpoints: {error}")

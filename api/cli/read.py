@@ -345,7 +345,8 @@ def _print_completions_csv(rollouts: Iterable[Rollout]) -> None:
 def checkpoints(job: Job, as_json: AsJson = False) -> None:
     """List the job's checkpoints."""
     rows = connect().rows(job, "checkpoints")
-    show(rows if as_json else [row for row in rows if not row["is_deleted"]], "number step generation at", as_json)
+    kept = [row | {"state": "damaged" if row.get("is_damaged") else "saved"} for row in rows if not row["is_deleted"]]
+    show(rows if as_json else kept, "number step generation at state", as_json)
 
 
 @command

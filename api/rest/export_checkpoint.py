@@ -1,14 +1,15 @@
 """Selection of the checkpoint to export. A lost or damaged one is an error, and is never replaced by an older one."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from api.rest.problems import Problem
 from service.backend import Backend
-from workers.common.errors import CorruptFile
+from workers.common.errors import CorruptFile, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.index import is_indexed
-from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
@@ -50,7 +51,7 @@ def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | Non
     if choice == "best" and step is None:
         raise Problem(404, Reason.of("export_no_best", job=job))
     if matches := [entry for entry in valid if step in (None, entry.step)]:
-        return _check_files(back.storage, job, matches[-1])
+        return _check_files(back, job, matches[-1])
     if step in recorded.values():
         raise _describe_loss(job, Reason.of("manifest_absent", step=step))
     if step is not None:
@@ -58,8 +59,9 @@ def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | Non
     return None
 
 
-def _check_files(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
+def _check_files(back: Backend, job: str, summary: Checkpoint) -> Checkpoint:
     """Check the file sizes. Tensors are verified as they are exported, unless only their file has a checksum."""
+    storage = back.storage
     complete_copies(storage, target=job)  # it may be a branch that has not started
     try:
         entry = read_manifest(storage, job, summary)
@@ -67,8 +69,21 @@ def _check_files(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
     except CorruptFile as error:
         if storage.size(key(job, summary.number)) is None:
             raise Problem(503, Reason.of("export_checkpoint_deleted", step=summary.step)) from error
+        back.cleanup.checkpoints.mark(job, summary.number, is_damaged=True)
         raise _describe_loss(job, Reason.from_error(error)) from error
     return entry
+
+
+@contextmanager
+def marking_damage(back: Backend, job: str, entry: Checkpoint | None) -> Iterator[None]:
+    """Mark the exported checkpoint if one of its tensors has the wrong checksum."""
+    try:
+        yield
+    except StorageError as error:
+        damaged = {each.key for each in (error, error.__cause__) if isinstance(each, CorruptFile)}
+        if entry is not None and any(piece["key"] in damaged for piece in entry.manifest["pieces"]):
+            back.cleanup.checkpoints.mark(job, entry.number, is_damaged=True)
+        raise
 
 
 def _describe_loss(job: str, cause: Reason) -> Problem:

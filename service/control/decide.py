@@ -6,7 +6,7 @@ and events. Side effects are derived from that state after it is committed to th
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from math import isfinite
 from typing import assert_never
 
@@ -60,6 +60,8 @@ from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of,
 from workers.common.wire.reports import RankReport, Restored, merge_notes
 from workers.numerics.grid import needs_grid
 
+FILE_CHECK_INTERVAL = timedelta(seconds=5)
+
 
 def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: Callable[[], str]) -> Decision:
     """Compute a job's next state. `secret` generates the shared secret of a new generation."""
@@ -89,6 +91,32 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
     return Decision(draft.job, draft.generation, draft.hosts, events, draft.requeue_time, draft.next, closed)
 
 
+def needs_file_check(snapshot: Snapshot, decision: Decision) -> bool:
+    """Return whether a job that may have checkpoints is about to start, has failed to, or waits for their files."""
+    job = decision.job
+    may_have_checkpoints = job.generation > 1 or job.spec.start_from is not None
+    match snapshot.job.phase, job.phase:
+        case Phase.WAITING, Phase.WAITING:
+            return job.lacks_files and not decision.closed
+        case Phase.WAITING, Phase.LAUNCHING:
+            return may_have_checkpoints
+        case Phase.LAUNCHING, Phase.DRAINING:  # the files may have vanished during the startup
+            return may_have_checkpoints and job.ending is Phase.FAILED
+        case _:
+            return False
+
+
+def await_files(snapshot: Snapshot, missing: Reason, seen: Seen, now: datetime) -> Decision:
+    """Take a job out of the queue while files are `missing`, or return it there. This costs no retry."""
+    job = replace(snapshot.job, lacks_files=bool(missing))
+    draft = Draft(job, snapshot.generation, snapshot.hosts, seen, now, snapshot, [])
+    if job.phase is Phase.LAUNCHING:
+        end_stopped_generation(draft, missing)
+    elif missing:
+        draft.explain("WAITING", missing)
+    return Decision(draft.job, draft.generation, draft.hosts, tuple(draft.events), now + FILE_CHECK_INTERVAL)
+
+
 def _reconcile_waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     job = draft.job
     if draft.seen.result is not None:
@@ -98,11 +126,12 @@ def _reconcile_waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
     elif is_out_of_time(draft):
         draft.move(Phase.FAILED, describe_timeout(job), failure=build_timeout_failure(job))
     elif job.desired_paused:
-        draft.job = replace(job, queued_at=None, is_suspended=False)  # a paused job gives up its place in the queue
+        # A paused job gives up its place in the queue.
+        draft.job = replace(job, queued_at=None, is_suspended=False, lacks_files=False)
         draft.explain("WAITING", paused_at(job, job.step))
     elif (full_job := job.in_full_layout()) is not job:
         draft.job = full_job  # capacity is recomputed in the next iteration, which follows immediately
-    elif not draft.awaits_backoff():
+    elif not (job.lacks_files or draft.awaits_backoff()):
         _start_or_queue(draft, offer, secret)
 
 
@@ -260,6 +289,9 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         return
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has reported its restored step"
+    if draft.job.spec.start_from is not None and not restored.lineage:  # it would train other weights
+        fail(draft, Cause("STARTUP", Reason.of("branch_start_missing"), -1, is_final=True))
+        return
     for note in _select_notes(reports, is_first=draft.snapshot.before is None):
         draft.emit("NOTE", note)
     for skipped in restored.skipped:

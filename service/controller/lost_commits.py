@@ -10,9 +10,10 @@ from service.cluster.port import Cluster
 from service.control.lifecycle.lost_commits import COMMITS_LOST, list_unrecorded_hosts
 from service.control.state.job import Snapshot
 from service.control.state.observation import Reporting, SealSeen, Seen
+from service.controller.resumption import seal_after_rows
+from service.controller.stores import Stores
 from service.store.jobs import JobStore
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Broken, Checkpoint, key, read_summaries, retired_key, seal
+from workers.common.storage.lineage import Broken, Checkpoint, key, read_summaries, retired_key
 
 log = structlog.get_logger()
 
@@ -43,9 +44,10 @@ def _end_host(cluster: Cluster, name: HostName) -> None:
     cluster.end(name, observed.report.node if isinstance(observed, Reporting) else "")
 
 
-def seal_lineage(storage: Storage, job: str, generation: int, reported: int) -> SealSeen:
+def seal_lineage(stores: Stores, job: str, generation: int, reported: int) -> SealSeen:
     """Seal the lineage before a generation. The result names a later one if this number has been used before."""
-    done = seal(storage, job, generation, reported)
+    storage = stores.storage
+    done = seal_after_rows(stores, job, generation, reported)
     successors = (name(job, done.number + 1) for name in (key, retired_key))
     if all(storage.size(name) is None for name in successors):
         return SealSeen(done.generation, done.number)

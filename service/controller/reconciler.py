@@ -15,7 +15,7 @@ import structlog
 from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, LaunchRequest
-from service.control.decide import decide
+from service.control.decide import await_files, decide, needs_file_check
 from service.control.effects import (
     Effect,
     EndHost,
@@ -28,6 +28,7 @@ from service.control.effects import (
 )
 from service.control.health.failure import has_hccl_failed
 from service.control.health.nodes import MISCOMPUTES, OUTVOTED
+from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.lost_commits import recover_lost_commits
 from service.control.policies.stragglers import simulate_eviction
 from service.control.scheduling.claims import claim_of_unreadable
@@ -42,6 +43,7 @@ from service.controller.observe import Observer
 from service.controller.profiles import Profiles
 from service.controller.provisioner import Provisioner
 from service.controller.records import Records
+from service.controller.resumption import describe_missing_files, list_tried
 from service.controller.retention import Retention
 from service.controller.scheduler import Scheduler
 from service.controller.status import StatusWriter
@@ -49,10 +51,10 @@ from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
 from service.controller.work_queue import INITIAL_BACKOFF, WorkQueue
 from service.errors import Fenced, LeaseLost, StoreUnavailable, StoreUnwritable
+from service.store.jobs import Versioned
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.reason import Reason
-from workers.common.storage.deferred import complete_copies
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""
@@ -302,13 +304,7 @@ class Reconciler:
         offer = self._provisioner.amend_offer(job, cache.offers[job])
         recovery = recover_lost_commits(before.snapshot, seen, self._stores.jobs.term, now)
         decision = recovery or decide(before.snapshot, offer, seen, now, self._secret)
-        if before.snapshot.job.phase is Phase.DRAINING and decision.job.phase is not Phase.DRAINING:
-            # Every host has exited or lost its node, so nothing writes to the job's storage directory.
-            self._records.close_generation(before.snapshot, now)
-        is_first_launch = decision.job.phase is Phase.LAUNCHING and not before.snapshot.last
-        if is_first_launch and decision.job.spec.start_from is not None:
-            # The job stays queued meanwhile, so that a slow copy of its checkpoint does not exceed `limits.start`.
-            self._stores.tasks.poll(job, "copy", 0, partial(complete_copies, self._stores.storage, target=job))
+        decision = self._consult_storage(before, decision, seen, now)
         after = self._stores.jobs.commit(before, decision, now)
         cache.known[job] = after
         if any(host.fault in (MISCOMPUTES, OUTVOTED) for host in decision.hosts):
@@ -327,6 +323,25 @@ class Reconciler:
         if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
+
+    def _consult_storage(self, before: Versioned, decision: Decision, seen: Seen, now: datetime) -> Decision:
+        """Bring the job's files and checkpoint rows in line with a change of phase, and return what to commit."""
+        snapshot = before.snapshot
+        job = snapshot.job
+        if job.phase is Phase.DRAINING and decision.job.phase is not Phase.DRAINING:
+            # Every host has exited or lost its node, so nothing writes to the job's storage directory.
+            self._records.close_generation(snapshot, now)
+        started = decision.generation if job.phase is Phase.LAUNCHING else None
+        tried = {} if started is None else list_tried(self._stores, job.id, started, seen)
+        if any(tried.values()) or needs_file_check(snapshot, decision):
+            # A branch stays queued meanwhile, so that a slow copy of its checkpoint does not exceed `limits.start`.
+            check = partial(describe_missing_files, self._stores, snapshot)
+            missing = self._stores.tasks.poll(job.id, "files", (snapshot.last, before.desired_version), check)
+            if missing or job.lacks_files:
+                return await_files(snapshot, missing, seen, now)
+        for number, is_skipped in tried.items():
+            self._stores.checkpoints.mark(job.id, number, is_damaged=is_skipped)
+        return decision
 
     def _add_stragglers(self, snapshot: Snapshot, seen: Seen, now: datetime) -> Seen:
         """Add the job's lasting stragglers to the observations, if their ranks can be replaced now."""
@@ -356,7 +371,7 @@ class Reconciler:
         for effect in effects:
             match effect:
                 case SealLineage(job, generation, reported):
-                    write = partial(seal_lineage, self._stores.storage, job, generation, reported)
+                    write = partial(seal_lineage, self._stores, job, generation, reported)
                     self._cache.seals[job] = self._stores.tasks.poll(job, "seal", generation, write)
                     self._queue.add_now(job)
                 case EndHost():

@@ -18,21 +18,11 @@ from service.cluster.port import Cluster
 from service.control.health.failure import CORRUPTION
 from service.control.state.job import Event, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
+from service.controller.resumption import seal_after_rows
 from service.controller.stores import Stores
-from service.errors import LeaseLost, StoreUnavailable
+from service.errors import LeaseLost, StorageMismatch, StoreUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.completions import delete_completions
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import (
-    Checkpoint,
-    Entry,
-    conformance_folder,
-    read_summaries,
-    remove_debris,
-    retire,
-    seal,
-    select_valid_checkpoints,
-)
+from workers.common.storage.lineage import Checkpoint, Entry, read_summaries, select_valid_checkpoints
 from workers.common.wire.reports import HostReport, Record
 from workers.common.wire.untrusted import check_records
 
@@ -158,7 +148,7 @@ class Records:
         if ended is not None and ended.outcome == CORRUPTION:
             trusted = int(ended.seconds["cause_step"])
             self._stores.bulk.rewind(job.id, trusted)
-        clean_up = partial(_clean_up_and_read_lineage, self._stores.storage, snapshot, trusted)
+        clean_up = partial(_clean_up_and_read_lineage, self._stores, snapshot, trusted)
         lineage = self._stores.tasks.poll(job.id, "cleanup", job.generation, clean_up)
         for entry in select_valid_checkpoints(lineage):
             if isinstance(entry, Checkpoint):
@@ -171,19 +161,20 @@ def _get_current_report(observed: HostSeen | None) -> HostReport | None:
     return observed.report if isinstance(observed, Reporting) and observed.is_reachable else None
 
 
-def _clean_up_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int | None) -> list[Entry]:
+def _clean_up_and_read_lineage(stores: Stores, snapshot: Snapshot, trusted: int | None) -> list[Entry]:
     """After a failed audit, also void the checkpoints beyond step `trusted`, even if the job does not restart."""
     job = snapshot.job.id
-    remove_debris(storage, job, snapshot.job.generation)
+    try:
+        stores.deleter.delete_unpublished(job, snapshot.job.generation)
+    except StorageMismatch as error:  # a job can still be paused or cancelled while its storage is not mounted
+        if trusted is not None:
+            raise
+        log.warning("incomplete saves are kept", job=job, why=str(error))
+        return []
     if trusted is not None:
-        fence = seal(storage, job, snapshot.last + 1, trusted, is_rewind=True)
-        delete_completions(storage, job, trusted)
-        # The faulty device may have made the recordings, or run the reference. The next generation checks again.
-        storage.delete_tree(conformance_folder(job))
-        for entry in read_summaries(storage, job, fence.number):
-            if isinstance(entry, Checkpoint) and entry.step > trusted:
-                retire(storage, job, entry.number)
-    return read_summaries(storage, job)
+        fence = seal_after_rows(stores, job, snapshot.last + 1, trusted, is_rewind=True)
+        stores.deleter.delete_voided(job, fence, trusted)
+    return read_summaries(stores.storage, job)
 
 
 def store_embedded_records(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:

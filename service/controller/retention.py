@@ -1,29 +1,28 @@
 """Checkpoint retention (`checkpoint.keep`).
 
-An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
-written to the database. `select_kept` lists those that stay in addition.
-
-Each rank verifies its own files before the checkpoint is published, so the controller checks only their sizes. It
-reads the files that ranks of earlier releases have written.
+An old checkpoint is deleted only after a verified one supersedes it, and the metrics that the old one embeds have been
+written to the database. Damaged checkpoints do not count toward `keep`. `select_kept` lists those that stay as well.
 """
 
-from collections.abc import Collection
 from concurrent.futures import Executor, Future
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
+from functools import partial
 
 import structlog
 
+from service.clock import IntervalTimer
 from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StoreUnavailable
-from workers.common.errors import CorruptFile, StorageUnavailable
+from service.store.checkpoints import CheckpointRow
+from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, read_manifest, read_summaries, retire, select_kept
-from workers.common.storage.verifying import is_unverified, verify_files
+from workers.common.storage.lineage import Checkpoint, read_summaries, select_kept
+from workers.common.storage.verifying import find_survivor, supersedes
+
+RETRY_INTERVAL = timedelta(seconds=5)
 
 log = structlog.get_logger()
 
@@ -35,7 +34,7 @@ class Verification:
     snapshot: Snapshot
     newest: int
     """The newest checkpoint when the check began."""
-    found: Future[tuple[int | None, list[Checkpoint]]]
+    found: Future[tuple[Checkpoint | None, list[Checkpoint]]]
     """The latest intact checkpoint, and the summaries of all checkpoints."""
 
 
@@ -46,15 +45,20 @@ class Retention:
         self._stores = stores
         self._background = background
         self._verifications: dict[str, Verification] = {}
-        self._deletions: dict[tuple[str, int], Future[None]] = {}
+        self._deletions: dict[Future[None], Snapshot] = {}
+        self._interrupted: dict[str, Snapshot] = {}
+        """The jobs whose cleanup met an outage. They are verified again, since the storage may have lost files."""
+        self._retry_timer = IntervalTimer(RETRY_INTERVAL)
 
     def start_verification(self, snapshot: Snapshot) -> None:
         """Start verifying the latest checkpoints if the job has more than `checkpoint.keep`."""
         job = snapshot.job.id
-        keep = snapshot.job.spec.checkpoint.keep
+        if job in self._verifications:
+            return
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
-        if len(stored) > keep and job not in self._verifications:
-            found = self._background.submit(verify_latest, self._stores.storage, job, stored[-keep:])
+        was_interrupted = self._interrupted.pop(job, None) is not None
+        if len(stored) > snapshot.job.spec.checkpoint.keep or (stored and was_interrupted):
+            found = self._background.submit(verify_latest, self._stores, job)
             self._verifications[job] = Verification(snapshot, stored[-1], found)
 
     def prune(self, now: datetime) -> None:
@@ -66,61 +70,68 @@ class Retention:
                 self._retire(verification.snapshot, *verification.found.result(), now)
             except (LeaseLost, StoreUnavailable):
                 raise
-            except Exception as error:  # it must not hold up other jobs; the job's next checkpoint tries again
-                log.warning("checkpoint cleanup failed", job=job, why=repr(error))
+            except Exception as error:  # noqa: BLE001 - it must not hold up other jobs
+                self._note_failure(verification.snapshot, error)
             # A checkpoint may have been published during the verification, or the job deleted.
             if any(number > verification.newest for number, _ in self._stores.bulk.checkpoints(job)):
                 self.start_verification(verification.snapshot)
-        self._retry_deletions()
+        self._retry_interrupted(now)
 
-    def _start_deletion(self, job: str, number: int) -> None:
-        self._deletions[job, number] = self._stores.tasks.executor.submit(retire, self._stores.storage, job, number)
+    def _note_failure(self, snapshot: Snapshot, error: BaseException) -> None:
+        if isinstance(error, StorageUnavailable | StoreUnavailable):
+            self._interrupted[snapshot.job.id] = snapshot
+        else:  # the job's next checkpoint tries again
+            log.warning("checkpoint cleanup failed", job=snapshot.job.id, why=repr(error))
 
-    def _retry_deletions(self) -> None:
-        """Repeat the deletions that met an outage. Their rows are gone, so no later verification would."""
-        finished = [name for name, deletion in self._deletions.items() if deletion.done()]
-        for job, number in finished:
-            error = self._deletions.pop((job, number)).exception()
-            if isinstance(error, StorageUnavailable):
-                self._start_deletion(job, number)
-            elif error is not None:
-                log.warning("checkpoint cleanup failed", job=job, why=repr(error))
+    def _retry_interrupted(self, now: datetime) -> None:
+        for deletion in [each for each in self._deletions if each.done()]:
+            snapshot = self._deletions.pop(deletion)
+            if (error := deletion.exception()) is not None:
+                self._note_failure(snapshot, error)
+        if self._interrupted and self._retry_timer.begin_if_due(now):
+            for snapshot in [*self._interrupted.values()]:
+                self.start_verification(snapshot)
 
-    def _retire(self, snapshot: Snapshot, verified: int | None, stored: list[Checkpoint], now: datetime) -> None:
-        """Delete surplus checkpoints older than the verified one: first each row, then its files."""
+    def _retire(self, snapshot: Snapshot, survivor: Checkpoint | None, stored: list[Checkpoint], now: datetime) -> None:
+        """Delete the surplus checkpoints: first their rows, then their files."""
         job = snapshot.job
-        old = self._stores.bulk.checkpoints(job.id)[: -job.spec.checkpoint.keep]
-        if verified is None:
-            kept = Event("CHECKPOINT_KEPT", Reason.of("none_verifies"))
-            self._stores.jobs.add_events(job.id, job.generation, [kept], now)
+        stores = self._stores
+        if survivor is None:
+            stores.jobs.add_events(job.id, job.generation, [Event("CHECKPOINT_KEPT", Reason.of("none_verifies"))], now)
             return
-        entries = {item.number: item for item in stored}
-        started_from = snapshot.generation.from_step if snapshot.generation is not None else None
-        surplus = {number for number, _ in old if number < verified}
-        policy = job.spec.checkpoint
-        surplus -= select_kept(stored, entries.keys() - surplus, policy.keep_every, policy.keep_at)
-        for number, step in old:
-            # A rank may still read the checkpoint from which the generation started.
-            if number in surplus and step != started_from:
-                if number in entries:  # after a host failure, this may be the only copy of its records
-                    store_embedded_records(self._stores, job, entries[number], now)
-                self._stores.bulk.forget_checkpoint(job.id, number)
-                self._start_deletion(job.id, number)
+        entries = {entry.number: entry for entry in stored}
+        for row in select_surplus(snapshot, stores.checkpoints.load(job.id), entries, survivor):
+            if not row.is_deleted:
+                if row.number in entries:  # after a host failure, this may be the only copy of its records
+                    store_embedded_records(stores, job, entries[row.number], now)
+                stores.bulk.forget_checkpoint(job.id, row.number)
+            deletion = stores.tasks.executor.submit(stores.deleter.delete_superseded, job.id, [row.number])
+            self._deletions[deletion] = snapshot
 
 
-def verify_latest(storage: Storage, job: str, numbers: Collection[int]) -> tuple[int | None, list[Checkpoint]]:
-    """Return the newest of these checkpoints that verifies, and the job's summaries after the verification."""
-    newest = reversed([entry for entry in _checkpoints(storage, job) if entry.number in numbers])
-    intact = next((entry.number for entry in newest if _is_intact(storage, job, entry)), None)
-    return intact, _checkpoints(storage, job)
+def select_surplus(
+    snapshot: Snapshot, rows: list[CheckpointRow], stored: dict[int, Checkpoint], survivor: Checkpoint
+) -> list[CheckpointRow]:
+    """Return the checkpoints that `keep` good ones follow, including those whose deletion was interrupted."""
+    policy = snapshot.job.spec.checkpoint
+    good = [row.number for row in rows if row.number in stored and not (row.is_deleted or row.is_damaged)]
+    if len(good) < policy.keep:
+        return []
+    remaining = (row for row in rows if row.number in stored or not row.is_deleted)
+    # A row stands in for a missing manifest, so that a requested or pinned checkpoint can still return.
+    entries = {row.number: Checkpoint(row.number, -1, row.step, {}) for row in remaining}
+    old = {number for number in entries if number < good[-policy.keep]}
+    entries |= stored
+    surplus = {number for number in old if supersedes(survivor, entries[number])}
+    surplus -= select_kept([*entries.values()], entries.keys() - surplus, policy.keep_every, policy.keep_at)
+    # A rank may still read the checkpoint from which the generation started.
+    started_from = snapshot.generation.from_step if snapshot.generation is not None else None
+    return [row for row in rows if row.number in surplus and row.step != started_from]
 
 
-def _is_intact(storage: Storage, job: str, summary: Checkpoint) -> bool:
-    with suppress(CorruptFile):
-        verify_files(storage, read_manifest(storage, job, summary), is_unverified)
-        return True
-    return False
-
-
-def _checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
-    return [entry for entry in read_summaries(storage, job) if isinstance(entry, Checkpoint)]
+def verify_latest(stores: Stores, job: str) -> tuple[Checkpoint | None, list[Checkpoint]]:
+    """Return the newest recorded checkpoint that verifies, and the job's summaries after the verification."""
+    stores.checkpoints.require_own_storage(stores.storage)
+    unmarked = {row.number for row in stores.checkpoints.load(job) if not (row.is_deleted or row.is_damaged)}
+    survivor = find_survivor(stores.storage, job, unmarked, partial(stores.checkpoints.mark, job))
+    return survivor, [entry for entry in read_summaries(stores.storage, job) if isinstance(entry, Checkpoint)]

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Self
 
 from service.controller.storage_tasks import InlineExecutor, StoragePending, StorageTasks
+from service.housekeeping.deletion import Deleter
 from service.store.autoscaling import AutoscalingStore
 from service.store.bulk import BulkStore
 from service.store.capacity import CapacityStore
+from service.store.checkpoints import CheckpointStore
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.engine import Engines
@@ -41,12 +43,18 @@ class Stores:
     retention: RetentionStore
     capacity_history: CapacityStore
     sweeps: SweepStore
+    checkpoints: CheckpointStore
     storage: Storage
     """Used only through `tasks`, or in another thread."""
     storage_name: str
     """The path or URL by which ranks open the storage."""
     tasks: StorageTasks
     _nonces: list[str] = field(default_factory=list)
+
+    @property
+    def deleter(self) -> Deleter:
+        """The only way in which the controller deletes files."""
+        return Deleter(self.checkpoints, self.storage)
 
     def nonce(self) -> str:
         """Return the random token that identifies the storage, or "" while it is unknown.
@@ -86,6 +94,7 @@ class Stores:
             RetentionStore(truth),
             CapacityStore(bulk),
             SweepStore(truth, bulk),
+            CheckpointStore(truth),
             storage,
             name,
             tasks,

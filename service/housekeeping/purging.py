@@ -6,6 +6,7 @@ from functools import partial
 
 from service.backend import Backend
 from service.control.lifecycle.retention import RetentionClock
+from service.housekeeping.deletion import Deleter
 from service.settings import Settings
 from service.store.cleanup import Tombstone
 from workers.common.jobfolder import bundle
@@ -13,7 +14,6 @@ from workers.common.spec.model import DIGEST
 from workers.common.storage.config import CONFIG_FILE, Timeouts, load_config
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import abandon
 from workers.common.storage.multipart import abort_uploads
 from workers.common.storage.uploads import list_retained
 
@@ -29,7 +29,7 @@ def locate_tensorboard(back: Backend, job: str, name: str) -> tuple[Storage, str
 
 def purge_job(back: Backend, tombstone: Tombstone) -> None:
     """Remove a deleted job's files, metrics and logs. Idempotent."""
-    abandon(back.storage, tombstone.job)
+    Deleter(back.cleanup.checkpoints, back.storage).delete_job(tombstone.job)
     tensorboard, prefix = locate_tensorboard(back, tombstone.job, tombstone.name)
     tensorboard.delete_tree(prefix)
     back.cleanup.purge_records(tombstone.job)
@@ -44,6 +44,7 @@ def revisit_deletion(back: Backend, clock: RetentionClock, tombstone: Tombstone)
 
 def collect_inputs(back: Backend, clock: RetentionClock, days: int) -> None:
     """Remove the bundles and uploads that no job has referenced, and nobody has uploaded again, for `days`."""
+    back.cleanup.checkpoints.require_own_storage(back.storage)  # the pruning before may have taken hours
     stored = {*_list_bundles(back.storage), *list_retained(back.storage)}
     marks = back.cleanup.inputs.mark_unused([digest for digest in stored if DIGEST.fullmatch(digest)], clock.now)
     for digest, since in marks.items():

@@ -1,6 +1,7 @@
 """Enforcement of retention rules: find the jobs that are due, and delete them or prune their checkpoints."""
 
 from collections.abc import Collection
+from functools import partial
 
 import structlog
 
@@ -13,8 +14,9 @@ from service.control.lifecycle.retention import (
     decide_retention,
 )
 from service.errors import Conflict, NotFound
+from service.housekeeping.deletion import Deleter
 from service.store.retention import RetentionRules
-from workers.common.storage.lineage import remove_debris, retire
+from workers.common.storage.lineage import key
 from workers.common.storage.verifying import find_intermediate
 
 log = structlog.get_logger()
@@ -49,12 +51,15 @@ def expire_records(back: Backend, clock: RetentionClock, limits: RetentionLimits
 
 
 def _prune_checkpoints(back: Backend, job: str, reason: str) -> None:
-    """Delete all but the final and the best checkpoint. After a crash, the next run completes this."""
-    generations = back.queries.generations(job)
-    starts = [(row["seal"], row["from_step"]) for row in generations if row["seal"] and row["from_step"] is not None]
-    numbers = find_intermediate(back.storage, job, *max(starts, default=(0, 0)))
+    """Delete all but the latest intact and the best checkpoint. After a crash, the next run completes this."""
+    rows = back.cleanup.checkpoints
+    newest = max((row.number for row in rows.load(job) if not row.is_deleted), default=0)
+    if newest and back.storage.size(key(job, newest)) is None:  # only its manifest names the best step
+        log.warning("pruning waits for a missing checkpoint", job=job, key=key(job, newest))
+        return
+    numbers = find_intermediate(back.storage, job, partial(rows.mark, job))
     back.cleanup.retention.forget_checkpoints(job, numbers, back.now(), reason)
-    for number in numbers:
-        retire(back.storage, job, number)
-    remove_debris(back.storage, job)
+    deleter = Deleter(rows, back.storage)
+    deleter.delete_superseded(job, numbers)
+    deleter.delete_unpublished(job)
     back.cleanup.retention.mark_pruned(job)

@@ -16,7 +16,6 @@ from service.housekeeping.fingerprints import archive_blocks, list_due_blocks
 from service.housekeeping.purging import collect_inputs, purge_job, remove_abandoned_writes, revisit_deletion
 from service.housekeeping.retention import apply_retention, expire_records, find_due
 from service.housekeeping.storage_usage import publish_totals
-from service.store.ownership import require_owned
 from workers.common.errors import DiskUnwritable, StorageUnavailable
 
 PURGE_SECONDS = 2
@@ -49,7 +48,7 @@ def watch_disks(back: Backend) -> None:
 def purge_deleted_jobs(back: Backend) -> None:
     """Remove the files, metrics and logs of newly deleted jobs. `clean_up` retries a purge that fails."""
     if tombstones := back.cleanup.list_tombstones(is_visited=False):
-        _require_own_storage(back)
+        back.cleanup.checkpoints.require_own_storage(back.storage)
     for tombstone in tombstones:
         # After such an error the next call tries again, and the other jobs' files are removed meanwhile.
         with suppress(StoreUnwritable, DiskUnwritable):
@@ -60,7 +59,7 @@ def purge_deleted_jobs(back: Backend) -> None:
 def archive_fingerprints(back: Backend) -> None:
     """Move long fingerprints from the database to their jobs' storage."""
     if due := list_due_blocks(back):
-        _require_own_storage(back)
+        back.cleanup.checkpoints.require_own_storage(back.storage)
     for job, numbers in due.items():
         _attempt(archive_blocks, back, numbers, job, passed_on=(StoreUnwritable, StorageUnavailable))
 
@@ -72,7 +71,7 @@ def clean_up(back: Backend) -> None:
     if has_new_gap:
         start = clock.gaps[-1][0].isoformat()
         log.warning("the API was down or the clock jumped; retention does not count this time", since=start)
-    _require_own_storage(back)
+    back.cleanup.checkpoints.require_own_storage(back.storage)
     rules = back.cleanup.retention.load_rules()
     for job, _ in find_due(back, rules, rules.teams, clock):
         _attempt(apply_retention, back, clock, job)
@@ -83,11 +82,6 @@ def clean_up(back: Backend) -> None:
     _attempt(expire_records, back, clock, limits)
     _attempt(remove_abandoned_writes, back, clock)
     _attempt(publish_totals, back)
-
-
-def _require_own_storage(back: Backend) -> None:
-    """Raise StorageMismatch unless the storage is still the database's, which a running service cannot assume."""
-    require_owned(back.cleanup.load_tie(), back.storage)
 
 
 def _repeat(task: Callable[[Backend], None], back: Backend, seconds: float) -> None:

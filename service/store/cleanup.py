@@ -17,10 +17,10 @@ from service.control.state.job import OVER
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.bulk_tables import BULK_JOB_TABLES
+from service.store.checkpoints import CheckpointStore
 from service.store.engine import Engines, reading, shrink_file, writing, writing_in_turn
 from service.store.inputs import InputStore
 from service.store.logs import measure_lines
-from service.store.ownership import Tie, load_tie
 from service.store.repository import lock_job
 from service.store.reserve import REQUESTS_SHARE, spend_reserve, spending_reserve
 from service.store.retention import RetentionStore, log_retention, refuse_kept_job
@@ -65,13 +65,9 @@ class CleanupStore:
     def __init__(self, engines: Engines) -> None:
         self._engine, self._bulk = engines
         self.retention = RetentionStore(self._engine)
+        self.checkpoints = CheckpointStore(self._engine)
         self.inputs = InputStore(self._engine)
         self.usage = StorageUsageStore(self._engine)
-
-    def load_tie(self) -> Tie:
-        """Return the database's side of its tie to the storage."""
-        with reading(self._engine) as connection:
-            return load_tie(connection)
 
     @spending_reserve
     def delete_job(

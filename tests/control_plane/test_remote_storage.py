@@ -21,7 +21,7 @@ from tests.s3_server import FaultProxy, run_moto
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_storage
 from workers.common.storage.deferred import defer_copies
-from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.lineage import Checkpoint, publish, read_lineage
 
 
 class LateExecutor(Executor):
@@ -152,6 +152,8 @@ def test_a_branch_stays_queued_until_its_checkpoint_is_copied(tmp_path):
     storage = run.world.storage
     storage.put("jobs/parent/shard", b"state")
     defer_copies(storage, "parent", "job", {"jobs/job/shard": "jobs/parent/shard"}, 5)
+    pieces = [{"key": "jobs/job/shard", "size": 5}]
+    publish(storage, "job", {"kind": "checkpoint", "step": 4, "generation": 0, "head": {}, "pieces": pieces})
     run.advance()
     run.guarded.failing = {"copy"}
     submit(run, start_from={"job": "parent"})

@@ -130,7 +130,7 @@ class RankState:
         self.damaged_files = loaded.damaged
         notes = *apply_settings(self.state, loaded.head, frozen_digests), *describe_numeric_changes(loaded, numerics)
         if loaded.number:
-            self.saving.note_restored(loaded.step)
+            self.checkpointing.note_restored(loaded.number, loaded.step)
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
             self.is_reproducible &= loaded.head.get("bitwise_reproducible", True)
             self.step_monitor.history = self._read_history(loaded.head)

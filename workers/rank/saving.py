@@ -273,6 +273,11 @@ class Checkpointing:
         """Whether this rank must request a checkpoint, because the latest one failed."""
         return self._saver.needs_new_save
 
+    def note_restored(self, number: int, step: int) -> None:
+        """Record the checkpoint from which the rank continues."""
+        self._saver.last_numbers[self._job] = number
+        self.saving.note_restored(step)
+
     def fence(self, poll: Poll) -> None:
         """Wait until the current save no longer reads the state. Call this before modifying anything but buffers."""
         if not (self._saver.needs_fence or self._saver.needs_download):

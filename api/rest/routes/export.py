@@ -23,7 +23,7 @@ from api.connection import WARNING_HEADER
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 from api.rest.backend import Back
-from api.rest.export_checkpoint import require_checkpoint, select_checkpoint
+from api.rest.export_checkpoint import marking_damage, require_checkpoint, select_checkpoint
 from api.rest.problems import Problem, describe_response
 from api.rest.routes.job_parts import Number, Search
 from api.rest.schemas import Rows
@@ -89,12 +89,14 @@ def export(
         lock.enter_context(export_lock(back, job))
         if format is None:
             entry = select_checkpoint(back, status, checkpoint) if weights else None
+            lock.enter_context(marking_damage(back, job, entry))
             warnings = check_rounding(back.storage, entry, None) if entry and dtype else []
             tensors = _encode_weights(read_weights(back.storage, entry, raw=raw), dtype, has_ckpt=ckpt) if entry else {}
             outputs = _find_output_files(back, status) if files else ()
             write = partial(_write_archive, back, status, tensors, measure_weights(entry) if entry else 0, outputs)
         else:
             entry = require_checkpoint(back, status, checkpoint)
+            lock.enter_context(marking_damage(back, job, entry))
             warnings = check_rounding(back.storage, entry, format) if dtype else []
             folder = encode_folder(back.storage, entry, status["spec"], format, dtype, warnings)
             write = partial(_write_folder, folder, measure_folder(back.storage, entry))
@@ -135,6 +137,7 @@ def weights(
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))
         entry = require_checkpoint(back, status, checkpoint)
+        lock.enter_context(marking_damage(back, job, entry))
         exported = read_weights(back.storage, entry)
         count = len(exported.index.networks)
         if network is not None and network >= count:

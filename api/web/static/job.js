@@ -161,7 +161,8 @@ async function refreshDetails() {
 
 function checkpointRow(item) {
   const download = { href: siteUrl(`${path}/weights?checkpoint=${item.step}`), download: true, "aria-label": fill(words.download_step, item) };
-  return [number(item.number), number(item.step === bestStep() ? fill(words.best_step, item) : item.step), cell(timestamp(item.at)), cell(el("a", download, "safetensors"))];
+  const step = item.step === bestStep() ? fill(words.best_step, item) : item.step;
+  return [number(item.number), number(item.is_damaged ? fill(words.damaged_step, { step }) : step), cell(timestamp(item.at)), cell(el("a", download, "safetensors"))];
 }
 
 /** Show the model download links. They can appear only together with a new checkpoint. */

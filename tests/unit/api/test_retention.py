@@ -14,7 +14,6 @@ from api.cli import shell
 from api.client import Client
 from service.control.lifecycle.retention import MAX_INTERVAL, EndedJob, RetentionClock, Rule, decide_retention
 from service.control.state.job import Phase
-from service.housekeeping import retention
 from service.housekeeping.tasks import clean_up, purge_deleted_jobs
 from service.store import tables as t
 from service.store.audit_log import AuditLogFilter
@@ -131,7 +130,7 @@ def test_pruning_keeps_the_final_and_best_checkpoints_and_survives_a_crash(both,
     child = submit(both, start_from={"job": end(both, job), "step": 2})
     both.user.put(RULE, json={"checkpoint_days": 3})
     with monkeypatch.context() as patch:
-        patch.setattr(retention, "retire", Mock(side_effect=OSError))
+        patch.setattr("service.housekeeping.deletion.retire", Mock(side_effect=OSError))
         clean_up_after(both, days=3)
     clean_up(both.backend)
     assert [entry.step for entry in read_lineage(both.storage, job)] == [4, 8, 10]

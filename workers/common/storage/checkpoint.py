@@ -174,12 +174,12 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
     return pieces
 
 
-def publish_manifest(storage: Storage, save: Save, pieces: list[Json]) -> int | None:
+def publish_manifest(storage: Storage, save: Save, pieces: list[Json], after: int = 0) -> int | None:
     """Publish the manifest and return its number; None when a later step is published already."""
     if save.repeats is not None and (number := find_published(storage, save.job, save.step, save.repeats)):
         return number
     body = {"kind": "checkpoint", "job": save.job, "step": save.step, "generation": save.generation}
-    return publish(storage, save.job, body | {"head": save.head, "pieces": pieces})
+    return publish(storage, save.job, body | {"head": save.head, "pieces": pieces}, after)
 
 
 def describe_failed_save(step: int, error: Exception) -> Reason:
@@ -231,6 +231,8 @@ class Saver:
         self._lost: set[int] = set()
         self._snapshot: LazySnapshot | None = None
         self._frozen = FrozenStore(storage)
+        self.last_numbers: dict[str, int] = {}
+        """By job: the checkpoint that was last restored or published. Its number stays taken if the folder vanishes."""
         self.needs_new_save = False
         """Whether the latest save failed and cannot be retried, because training has modified the state."""
         self.waits = False
@@ -444,7 +446,8 @@ class Saver:
             return
         if ABANDONED in pieces:
             self.needs_new_save = True  # the writer may have left, and could not request the save itself
-        elif (number := publish_manifest(self._storage, save, pieces)) is not None:
+        elif (number := publish_manifest(self._storage, save, pieces, self.last_numbers.get(save.job, 0))) is not None:
+            self.last_numbers[save.job] = number
             self._notify(save, number)
 
     def _wait_for_pieces(self, save: Save, lost: set[int]) -> list[Json] | None:

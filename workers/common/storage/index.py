@@ -79,7 +79,9 @@ class TensorReader:
         STARTUP.advance("restoring", len(data))
         is_complete = self._position == tensor.spec.nbytes
         if is_complete and tensor.checksum not in (None, self._hash.hexdigest()):
-            raise CorruptFile(Reason.of("other_checksum"))
+            damage = CorruptFile(Reason.of("other_checksum"))
+            damage.key = self._tensor.key
+            raise damage
 
     def read_chunks(self, size: int) -> Iterator[memoryview]:
         """Yield the next `size` bytes. Each chunk is valid until the next is requested."""

@@ -8,7 +8,7 @@ A manifest's list of files takes megabytes for a large model. It is stored last,
 """
 
 import json
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -112,14 +112,19 @@ def folder(job: str) -> str:
     return f"jobs/{job}"
 
 
+def lineage_folder(job: str) -> str:
+    """Return the key prefix of a job's manifests, seals and tombstones."""
+    return f"{folder(job)}/lineage"
+
+
 def key(job: str, number: int) -> str:
     """Return the key of a lineage entry."""
-    return f"{folder(job)}/lineage/{number:08d}.json"
+    return f"{lineage_folder(job)}/{number:08d}.json"
 
 
 def retired_key(job: str, number: int) -> str:
     """Return the key of the tombstone that distinguishes a deleted checkpoint from a lost one."""
-    return f"{folder(job)}/lineage/{number:08d}.retired.json"
+    return f"{lineage_folder(job)}/{number:08d}.retired.json"
 
 
 def save_folder(job: str, step: int, generation: int) -> str:
@@ -170,7 +175,7 @@ def result_key(job: str) -> str:
 def _list_numbers(storage: Storage, job: str) -> dict[int, bool]:
     """Map each claimed number, in order, to whether its entry exists. Retired entries do not."""
     found: dict[int, bool] = {}
-    for name in storage.list(f"{folder(job)}/lineage"):
+    for name in storage.list(lineage_folder(job)):
         number, _, kind = name.rpartition("/")[2].partition(".")
         if number.isdigit() and kind in ("json", "retired.json"):
             is_entry = kind == "json"
@@ -293,15 +298,15 @@ def select_valid_checkpoints(entries: list[Entry]) -> list[Entry]:
     return [entry for entry in entries if is_selected(entry)]
 
 
-def publish(storage: Storage, job: str, body: Json) -> int | None:
+def publish(storage: Storage, job: str, body: Json, after: int = 0) -> int | None:
     """Publish a manifest and return its number, or None if a later generation has published a later step.
 
     This keeps a stalled rank's old checkpoint from becoming the latest. The call is idempotent: a checkpoint that is
-    already published keeps its number.
+    already published keeps its number. The numbers up to `after` are taken, even if the storage does not list them.
     """
     data = encode_manifest(body)
     while True:
-        numbers = _list_numbers(storage, job)
+        numbers = _list_taken(storage, job, after)
         known = _search_published(_newest_first(storage, job, numbers), body["generation"], body["step"])
         if known != 0:  # published already, or superseded
             return known
@@ -309,6 +314,12 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
         # If another entry took the number meanwhile, it may be such a later step: check again.
         if storage.put(key(job, number), data):
             return number
+        after = number
+
+
+def _list_taken(storage: Storage, job: str, after: int) -> dict[int, bool]:
+    """Like `_list_numbers`, but with `after`. Its entry may return, or be missing only from the listing."""
+    return ({after: True} if after else {}) | _list_numbers(storage, job)
 
 
 def encode_manifest(body: Json) -> bytes:
@@ -352,14 +363,16 @@ def find_published(storage: Storage, job: str, step: int, generation: int) -> in
     return 0
 
 
-def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
+def seal(
+    storage: Storage, job: str, generation: int, reported: int, *, is_rewind: bool = False, after: int = 0
+) -> Seal:
     """Add the seal before `generation` and return it, or the one that is there already.
 
     `reported`: the last committed step that the controller knows of. If a newer checkpoint was published before the
-    seal, the seal ends at that one's step, unless `is_rewind`.
+    seal, the seal ends at that one's step, unless `is_rewind`. `after` is as in `publish`.
     """
     while True:
-        numbers = _list_numbers(storage, job)
+        numbers = _list_taken(storage, job, after)
         entries = [*_newest_first(storage, job, numbers)][::-1]
         for entry in entries:
             if isinstance(entry, Seal) and entry.generation >= generation:
@@ -373,6 +386,19 @@ def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewin
         # If a checkpoint took the number meanwhile, the seal may have to end at its step: check again.
         if storage.put(key(job, number), json.dumps(body, sort_keys=True).encode()):
             return Seal(number, generation, ended, is_rewind)
+        after = number
+
+
+def give_up(storage: Storage, job: str, last: int, wanted: Container[int], deleted: Container[int]) -> None:
+    """Write the tombstones that the entries up to number `last` lack, so that no rank takes them for lost.
+
+    These are the `deleted` ones, and the missing ones that are not `wanted`. An entry that returns is used again.
+    """
+    numbers = _list_numbers(storage, job)
+    for number in range(min([last, *numbers]), last + 1):
+        is_given_up = numbers[number] and number in deleted if number in numbers else number not in wanted
+        if is_given_up:
+            storage.put(retired_key(job, number), b"{}")
 
 
 def find_rewound_step(storage: Storage, job: str) -> int:
@@ -465,7 +491,7 @@ def abandon(storage: Storage, job: str) -> None:
     """Remove all files of a job that was deleted, or could not be created. Manifests are removed before shards."""
     for record in list_deferred(storage, target=job):
         storage.delete(record)
-    storage.delete_tree(f"{folder(job)}/lineage")
+    storage.delete_tree(lineage_folder(job))
     complete_copies(storage, source=job)
     for prefix in (*checkpoint_folders(job), folder(job)):
         storage.delete_tree(prefix)
@@ -481,10 +507,11 @@ def retire(storage: Storage, job: str, number: int) -> None:
         storage.delete_tree(save_folder(job, entry.step, entry.generation))
 
 
-def remove_debris(storage: Storage, job: str, generation: int | None = None) -> None:
+def remove_debris(storage: Storage, job: str, generation: int | None = None, recorded: Collection[int] = ()) -> None:
     """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited.
 
-    `generation` is the one that has exited, or None if the job has ended.
+    `generation` is the one that has exited, or None if the job has ended. `recorded` has the numbers of the checkpoints
+    that the database knows.
     """
     storage.remove_staging(folder(job))
     # Files are listed before the lineage is read, so that a delayed cleanup spares a checkpoint published meanwhile.
@@ -492,8 +519,9 @@ def remove_debris(storage: Storage, job: str, generation: int | None = None) -> 
     # The next generation reuses the keys of frozen weights, and an object store may execute a delete request late.
     frozen = [] if storage.is_remote else storage.list(frozen_folder(job))
     entries = read_summaries(storage, job)
-    if any(isinstance(entry, Broken) for entry in entries):
-        return  # some pieces may belong to the broken entry, and a user may want to rescue them
+    lacks_manifest = not {entry.number for entry in entries}.issuperset(recorded)
+    if lacks_manifest or any(isinstance(entry, Broken) for entry in entries):
+        return  # some pieces may belong to that entry, which may return or be rescued
     if generation is not None and any(isinstance(entry, Seal) and entry.generation > generation for entry in entries):
         return  # a newer controller has restarted the job, so unpublished files may belong to a save in progress
     if list_deferred(storage, source=job):

@@ -25,6 +25,7 @@ from workers.common.storage.lineage import (
     Json,
     read_manifest,
     read_summaries,
+    retired_key,
     select_valid_checkpoints,
 )
 from workers.common.storage.tensors import Array
@@ -85,7 +86,7 @@ def load_newest(
                 damaged.append(error.key)
             else:
                 return Loaded(entry.number, entry.step, entry.manifest["head"], targets, tuple(skipped), tuple(damaged))
-    if skipped:
+    if any(storage.size(retired_key(job, entry.number)) is None for entry in entries):  # otherwise they were given up
         raise RestoreError(Reason.of("refused_checkpoints", why=skipped))
     return Loaded(0, 0, {}, {}, ())
 

@@ -1,24 +1,32 @@
 """Streaming verification of checkpoint files against the sizes and checksums in the manifest.
 
-`find` selects a job's latest intact checkpoint, or that of a given step.
+`find` selects a job's latest intact checkpoint, or that of a given step. A checkpoint may be deleted only in favor of
+an intact one that `supersedes` it.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Literal
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
-from workers.common.storage.interface import Storage
+from workers.common.storage.interface import Storage, StoredObject
 from workers.common.storage.lineage import (
     Checkpoint,
     Json,
     key,
+    lineage_folder,
     read_manifest,
     read_summaries,
     select_valid_checkpoints,
 )
+
+Report = Callable[[int, bool], None]
+"""Called with the number of each checkpoint that was checked, and whether it is damaged."""
+FRESH_SECONDS = 3600
+"""How long after a checkpoint's publication its writers' verification counts as proof for `checkpoint.keep`."""
 
 
 def verify_size(storage: Storage, piece: Json) -> None:
@@ -60,12 +68,18 @@ def reporting_damage(storage: Storage, checkpoint: Checkpoint, piece: Json) -> I
         raise damage from error
 
 
+def list_files(storage: Storage, pieces: Iterable[Json]) -> dict[str, StoredObject]:
+    """Return the content of these files' folders by key. A listing takes one request per thousand files."""
+    folders = {piece["key"].rpartition("/")[0] for piece in pieces}
+    return {item.key: item for folder in folders for item in storage.scan(folder)}
+
+
 def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[Json], bool]) -> None:
     """Raise CorruptFile unless all files have the right size, and those that `must_read` selects are intact."""
     pieces = checkpoint.manifest["pieces"]
-    # A listing takes one request per thousand files. It may be outdated, so a file that it lacks is looked up.
-    folders = {piece["key"].rpartition("/")[0] for piece in pieces if not must_read(piece)}
-    listed = {item.key: item.size for folder in folders for item in storage.scan(folder)}
+    unread = (piece for piece in pieces if not must_read(piece))
+    # The listing may be outdated, so a file that it lacks is looked up.
+    listed = {name: item.size for name, item in list_files(storage, unread).items()}
     for piece in pieces:
         with reporting_damage(storage, checkpoint, piece):
             if must_read(piece):
@@ -74,7 +88,7 @@ def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[
                 verify_size(storage, piece)
 
 
-def is_unverified(piece: Json) -> bool:
+def _is_unverified(piece: Json) -> bool:
     """Return whether a file's writer has not verified it, as the ranks of 0.4.0 and earlier do not."""
     return not piece.get("verified")
 
@@ -90,22 +104,34 @@ def find_best_step(storage: Storage, job: str) -> int | None:
     return max(filter(None, steps), default=None)
 
 
-def find_intermediate(storage: Storage, job: str, seal: int = 0, restored_step: int = 0) -> list[int]:
-    """Return the numbers of the checkpoints before the latest intact one, except the best. Empty if none is intact.
+def supersedes(survivor: Checkpoint, entry: Checkpoint) -> bool:
+    """Return whether a checkpoint has all the progress of another. After a fallback, a newer one may have less."""
+    return entry.number < survivor.number and entry.step <= survivor.step
 
-    The job's last start restored `restored_step` from the entries below number `seal`. If it saved nothing afterwards,
-    that checkpoint stays too, because its ranks may have found the later ones damaged.
-    """
-    if (final := find(storage, job, None, is_unverified)) is None:
+
+def find_survivor(
+    storage: Storage, job: str, numbers: Container[int], report: Report = lambda *_: None
+) -> Checkpoint | None:
+    """Return the latest intact checkpoint among these. Files that their writers have just verified are not read."""
+    since = time.time() - FRESH_SECONDS
+    fresh = {item.key for item in storage.scan(lineage_folder(job)) if item.modified > since}
+    for entry in _list_newest_first(storage, job):
+        must_read = _is_unverified if key(job, entry.number) in fresh else lambda piece: True
+        if entry.number in numbers and (intact := _verify(storage, job, entry, must_read, report)):
+            return intact
+    return None
+
+
+def find_intermediate(storage: Storage, job: str, report: Report = lambda *_: None) -> list[int]:
+    """Read the latest intact checkpoint, and return the numbers of those that it supersedes, except the best."""
+    if (final := find(storage, job, None, report=report)) is None:
         return []
     best = find_best_step(storage, job)
     earlier = [entry for entry in read_summaries(storage, job, final.number) if isinstance(entry, Checkpoint)]
-    kept = {entry.number for entry in earlier if entry.step == best}
+    kept = {entry.number for entry in earlier if entry.step in (best, final.best_step)}
     if final.best_step != best:  # a late writer published it, so only an earlier manifest names the best step
         kept |= {entry.number for entry in earlier if entry.best_step == best}
-    if final.number < seal:
-        kept |= {entry.number for entry in earlier if entry.step == restored_step}
-    return [entry.number for entry in earlier if entry.number not in kept]
+    return [entry.number for entry in earlier if supersedes(final, entry) and entry.number not in kept]
 
 
 def find(
@@ -113,6 +139,7 @@ def find(
     job: str,
     step: int | Literal["best"] | None,
     must_read: Callable[[Json], bool] = lambda piece: True,
+    report: Report = lambda *_: None,
 ) -> Checkpoint | None:
     """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None.
 
@@ -122,10 +149,27 @@ def find(
         step = find_best_step(storage, job)
         if step is None:
             return None
-    for entry in reversed(select_valid_checkpoints(read_summaries(storage, job))):
-        if isinstance(entry, Checkpoint) and step in (None, entry.step):
-            with suppress(CorruptFile):
-                checkpoint = read_manifest(storage, job, entry)
-                verify_files(storage, checkpoint, must_read)
-                return checkpoint
+    for entry in _list_newest_first(storage, job):
+        if step in (None, entry.step) and (intact := _verify(storage, job, entry, must_read, report)):
+            return intact
     return None
+
+
+def _list_newest_first(storage: Storage, job: str) -> list[Checkpoint]:
+    valid = select_valid_checkpoints(read_summaries(storage, job))
+    return [entry for entry in reversed(valid) if isinstance(entry, Checkpoint)]
+
+
+def _verify(
+    storage: Storage, job: str, summary: Checkpoint, must_read: Callable[[Json], bool], report: Report
+) -> Checkpoint | None:
+    """Return a summary's checkpoint if it is intact."""
+    try:
+        checkpoint = read_manifest(storage, job, summary)
+        verify_files(storage, checkpoint, must_read)
+    except CorruptFile:
+        report(summary.number, True)
+        return None
+    if all(map(must_read, checkpoint.manifest["pieces"])):  # sizes alone refute no earlier finding
+        report(summary.number, False)
+    return checkpoint

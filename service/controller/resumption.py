@@ -1,0 +1,122 @@
+"""The comparison of a job's rows with its lineage before each start, so that missing files never restart its training.
+
+The ranks fall back from a checkpoint that they find damaged. A missing one may still arrive, so the job waits for it.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from service.control.state.job import Generation, Snapshot
+from service.control.state.membership import find_trained_ranks
+from service.control.state.observation import Seen
+from service.controller.stores import Stores
+from service.store.checkpoints import CheckpointRow
+from workers.common.errors import CorruptFile, StorageUnavailable
+from workers.common.messages.reason import NOTHING, Reason, abridge
+from workers.common.storage.deferred import complete_copies
+from workers.common.storage.interface import Storage, StoredObject
+from workers.common.storage.lineage import (
+    Checkpoint,
+    Json,
+    Seal,
+    folder,
+    give_up,
+    key,
+    read_manifest,
+    read_summaries,
+    retired_key,
+    seal,
+    select_valid_checkpoints,
+)
+from workers.common.storage.verifying import list_files
+
+ARRIVAL_SECONDS = 30
+"""A short file that was written this recently is still being copied. An older one is damaged."""
+
+
+def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
+    """Return why a job must wait for files, or an empty message if it can start."""
+    job = snapshot.job
+    storage = stores.storage
+    rows = stores.checkpoints.load(job.id)
+    if job.spec.start_from is not None:
+        try:
+            complete_copies(storage, target=job.id)
+        except StorageUnavailable as error:  # the source job's files may be missing too
+            return Reason.from_error(error)
+    entries = read_summaries(storage, job.id)
+    stored = {entry.number: entry for entry in select_valid_checkpoints(entries) if isinstance(entry, Checkpoint)}
+    voided = {entry.number for entry in entries if isinstance(entry, Checkpoint)} - stored.keys()
+    known = {number: CheckpointRow(number, entry.step, False, False) for number, entry in stored.items()}
+    known |= {row.number: row for row in rows}
+    wanted = [row for row in known.values() if not row.is_deleted and row.number not in voided]
+    if missing := dict(_find_missing(storage, job.id, wanted, stored)):
+        steps = abridge([str(step) for step in missing])
+        files = abridge([*dict.fromkeys(name for names in missing.values() for name in names)], limit=3)
+        return Reason.of("checkpoints_missing", steps=steps, storage=stores.storage_name, files=files)
+    # Neither a branch's first checkpoint nor a script's own checkpoints have a row.
+    lacks_source = job.spec.start_from is not None and not stored
+    lacks_workspace = bool(job.spec.script) and _has_trained(snapshot) and not (rows or entries)
+    if lacks_source or lacks_workspace:
+        return Reason.of("job_folder_missing", storage=stores.storage_name, folder=folder(job.id), job=job.id)
+    return NOTHING
+
+
+def _has_trained(snapshot: Snapshot) -> bool:
+    return snapshot.job.step > 0 or (snapshot.generation is not None and snapshot.generation.live_at is not None)
+
+
+def _find_missing(
+    storage: Storage, job: str, rows: Sequence[CheckpointRow], stored: dict[int, Checkpoint]
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the step and the missing keys of each checkpoint down to the newest complete one, and of its pins."""
+    pinned: set[int] | None = None
+    for row in sorted(rows, key=lambda row: (row.step, row.number), reverse=True):
+        if pinned is not None and row.step not in pinned:
+            continue
+        missing, is_complete = _check_files(storage, job, row.number, stored.get(row.number))
+        if missing and storage.size(retired_key(job, row.number)) is None:
+            yield row.step, missing
+        elif is_complete and not row.is_damaged:
+            pins = {pin.step for pin in stored[row.number].pins} if pinned is None else pinned
+            pinned = pins - {row.step}
+
+
+def _check_files(storage: Storage, job: str, number: int, summary: Checkpoint | None) -> tuple[list[str], bool]:
+    """Return the keys that a checkpoint lacks, and whether all of its files have the right size."""
+    if summary is not None:
+        with suppress(CorruptFile):
+            pieces = read_manifest(storage, job, summary).manifest["pieces"]
+            listed = list_files(storage, pieces)
+            sizes = {item.key: item.size for item in listed.values()}
+            wrong = [piece for piece in pieces if sizes.get(piece["key"]) != piece["size"]]
+            return [piece["key"] for piece in wrong if _may_arrive(storage, piece, listed.get(piece["key"]))], not wrong
+    manifest = key(job, number)
+    return [manifest] if storage.size(manifest) is None else [], False
+
+
+def _may_arrive(storage: Storage, piece: Json, listed: StoredObject | None) -> bool:
+    if listed is None:  # a shared folder's listing may be outdated
+        return storage.is_remote or storage.size(piece["key"]) is None
+    return listed.size < piece["size"] and abs(time.time() - listed.modified) < ARRIVAL_SECONDS
+
+
+def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
+    """Seal the lineage above all recorded checkpoints, whose numbers stay taken even if their files are lost."""
+    rows = stores.checkpoints.load(job)
+    if not rows:
+        return seal(stores.storage, job, generation, reported, is_rewind=is_rewind)
+    wanted = {row.number for row in rows if not row.is_deleted}
+    give_up(stores.storage, job, rows[-1].number, wanted, {row.number for row in rows} - wanted)
+    return seal(stores.storage, job, generation, reported, is_rewind=is_rewind, after=rows[-1].number)
+
+
+def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dict[int, bool]:
+    """Map the checkpoints that a restarted job's ranks have tried to whether they fell back from it."""
+    if started.seal is None or started.from_step is None:
+        return {}
+    reports = find_trained_ranks(started, seen)
+    restored = max((report.restored.lineage for report in reports if report.restored), default=started.seal)
+    numbers = (row.number for row in stores.checkpoints.load(job) if not row.is_deleted)
+    return {number: number != restored for number in numbers if restored <= number < started.seal}

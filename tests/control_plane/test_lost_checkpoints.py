@@ -1,0 +1,277 @@
+"""Missing and damaged checkpoints never make Muster delete or abandon a good one."""
+
+import os
+import shutil
+from contextlib import closing
+
+import pytest
+
+from service.control.lifecycle.retention import Rule
+from service.install.restore import reconcile
+from service.settings import Settings
+from service.store import tables as t
+from service.store.ownership import MARKER
+from tests.builders import DIGEST, NOW
+from tests.control_plane.installation import Installation
+from tests.control_plane.storage_machine import Machine
+from tests.s3_server import run_moto
+from tests.sampling import draw_seeds
+from tests.unit.workers.test_streaming import flip_last_bit
+from workers.common.spec.model import JobSpec
+from workers.common.storage import lineage
+from workers.common.storage.verifying import find
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def service(tmp_path):
+    Settings(home=tmp_path).save()
+    with closing(Installation(tmp_path, NOW)) as running:
+        yield running
+
+
+def read_job(service, job="job"):
+    return service.read_jobs()[job]
+
+
+def await_phase(service, phase, job="job"):
+    service.advance_until(lambda: read_job(service, job).phase == phase)
+
+
+def train_and_pause(service, **changes):
+    """Return the newest checkpoint of a job that will resume at the next turn."""
+    service.submit("job", **changes)
+    service.advance_until(lambda: read_job(service).step >= 8)
+    service.back.requests.pause("job", True, service.now)
+    await_phase(service, "WAITING")
+    service.back.requests.pause("job", False, service.now)
+    return find(service.storage, "job", None)
+
+
+def get_shard(checkpoint):
+    return checkpoint.manifest["pieces"][0]["key"]
+
+
+def take_away(service, key):
+    """Move a file or a folder out of the storage, and return a function that copies it back."""
+    path = service.storage.place(key)
+    moved = path.rename(service.home / "in-transit")
+    return lambda: shutil.copytree(moved, path, dirs_exist_ok=True) if moved.is_dir() else moved.rename(path)
+
+
+def list_starts(service, job="job"):
+    rows = service.read_rows(t.generations)
+    return [row.from_step for row in rows if row.job == job and row.seal and row.from_step is not None]
+
+
+def list_stored(service):
+    entries = lineage.read_summaries(service.storage, "job")
+    return [entry.step for entry in entries if isinstance(entry, lineage.Checkpoint)]
+
+
+def list_damaged(service):
+    return [row["step"] for row in service.back.queries.checkpoints("job") if row["is_damaged"]]
+
+
+def await_reason(service, code, job="job"):
+    service.advance(12)
+    row = read_job(service, job)
+    assert (row.phase, row.reason_parts["kind"]) == ("WAITING", code)
+    return row.reason
+
+
+LOSSES = {
+    "folder": lambda newest: "jobs/job",
+    "lineage": lambda newest: "jobs/job/lineage",
+    "saves": lambda newest: "jobs/job/saves",
+    "manifest": lambda newest: lineage.key("job", newest.number),
+    "shard": get_shard,
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("is_starting", [False, True])
+def test_a_job_waits_for_its_missing_checkpoint_and_continues_from_it(service, loss, is_starting):
+    newest = train_and_pause(service)
+    if is_starting:
+        await_phase(service, "LAUNCHING")
+    bring_back = take_away(service, LOSSES[loss](newest))
+    reason = await_reason(service, "checkpoints_missing")
+    assert f"steps: {newest.step}" in reason
+    assert LOSSES[loss](newest) in reason
+    bring_back()
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, newest.step]
+    assert list_damaged(service) == []
+
+
+def test_a_job_that_lacks_files_holds_up_no_other_and_can_be_cancelled(service):
+    train_and_pause(service, resources={"cpu": 4})
+    take_away(service, "jobs/job")
+    service.submit("other", steps=4, resources={"cpu": 4})
+    await_phase(service, "SUCCEEDED", "other")
+    service.back.requests.cancel("job", service.now)
+    await_phase(service, "CANCELLED")
+
+
+def test_a_job_does_not_wait_for_an_older_checkpoint(service):
+    newest = train_and_pause(service)
+    take_away(service, get_shard(find(service.storage, "job", list_stored(service)[0])))
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, newest.step]
+
+
+def test_a_short_file_is_awaited_while_it_grows_and_is_damaged_afterwards(service):
+    newest = train_and_pause(service)
+    service.storage.replace(get_shard(newest), [b"partial"])
+    await_reason(service, "checkpoints_missing")
+    os.utime(service.storage.place(get_shard(newest)), (0, 0))
+    await_phase(service, "RUNNING")
+    assert list_damaged(service) == [newest.step]
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_forgetting_missing_checkpoints_redoes_their_steps_and_records_the_new_ones(service, loss):
+    newest = train_and_pause(service, steps=24)
+    previous = list_stored(service)[-2] if loss in ("manifest", "shard") else 0
+    take_away(service, LOSSES[loss](newest))
+    await_reason(service, "checkpoints_missing")
+    reconcile(service.settings, service.now, forgets_missing=True)
+    await_phase(service, "SUCCEEDED")
+    assert list_starts(service) == [0, previous]
+    saved = [row.step for row in service.read_rows(t.checkpoints) if row.number > newest.number]
+    assert saved == [*range(previous + 2, 25, 2)]
+
+
+@pytest.mark.parametrize("is_starting", [False, True])
+def test_a_branch_without_its_first_checkpoint_never_trains_fresh_weights(service, is_starting):
+    start = train_and_pause(service)
+    lineage.branch(service.storage, start, "branch")
+    service.submit("branch", start_from={"job": "job"})
+    if is_starting:
+        await_phase(service, "LAUNCHING", "branch")
+    bring_back = take_away(service, "jobs/branch")
+    await_reason(service, "job_folder_missing", "branch")
+    bring_back()
+    await_phase(service, "RUNNING", "branch")
+    assert list_starts(service, "branch") == [start.step]
+
+
+def test_a_script_waits_for_the_folder_with_its_own_checkpoints(service):
+    script = {"name": "job", "bundle": DIGEST, "script": "train.py", "checkpoint": {"every_steps": 500}}
+    service.back.requests.submit("job", JobSpec.model_validate(script), service.now)
+    await_phase(service, "RUNNING")
+    bring_back = take_away(service, "jobs/job")
+    service.world.kill_rank(next(iter(service.world.hosts)))
+    await_reason(service, "job_folder_missing")
+    bring_back()
+    await_phase(service, "RUNNING")
+
+
+def test_a_folder_that_vanishes_during_training_returns_without_overwriting_a_checkpoint(service):
+    service.submit("job")
+    service.advance_until(lambda: read_job(service).step >= 7)
+    bring_back = take_away(service, "jobs/job")
+    service.advance_until(lambda: list_stored(service))
+    [step] = list_stored(service)
+    bring_back()
+    assert find(service.storage, "job", None).step == step
+
+
+def test_a_damaged_checkpoint_is_marked_and_does_not_count_toward_keep(service):
+    newest = train_and_pause(service, keep=3)
+    _, second, _ = before = list_stored(service)
+    flip_last_bit(service.storage, get_shard(newest))
+    service.advance_until(lambda: list_stored(service) != before)
+    service.reconciler.run_once(frozenset(["job"]))
+    assert list_damaged(service) == [newest.step]
+    assert list_stored(service) == [*before, second + 2]
+    service.advance(12)
+    assert newest.step not in list_stored(service)
+
+
+def test_a_checkpoint_that_the_ranks_could_not_read_stays_until_training_has_passed_it(service):
+    newest = train_and_pause(service, keep=1, checkpoint={"every_steps": 2, "keep": 1, "keep_at": [2]})
+    flip_last_bit(service.storage, get_shard(newest))
+    await_phase(service, "RUNNING")
+    flip_last_bit(service.storage, get_shard(newest))
+    service.advance_until(lambda: 8 in list_stored(service))
+    assert list_stored(service) == [2, newest.step, 8]
+
+
+def test_keep_reads_a_checkpoint_that_was_saved_long_before_the_controller_returned(service):
+    service.submit("job", keep=1)
+    service.advance_until(lambda: list_stored(service) == [4])
+    while 6 not in list_stored(service):
+        service.world.advance()
+    newest = find(service.storage, "job", 6)
+    flip_last_bit(service.storage, get_shard(newest))
+    os.utime(service.storage.place(lineage.key("job", newest.number)), (0, 0))
+    service.advance()
+    assert (list_stored(service), list_damaged(service)) == ([4, 6], [6])
+
+
+def test_the_controller_deletes_nothing_in_a_storage_that_it_has_lost(service):
+    service.submit("job", keep=1, steps=8)
+    service.storage.replace(MARKER, [b'{"key": "another", "database": "elsewhere"}'])
+    service.storage.put("jobs/job/saves/in-progress/shard", b"state")
+    await_phase(service, "SUCCEEDED")
+    assert list_stored(service) == [2, 4, 6, 8]
+    assert service.storage.list("jobs/job/saves/in-progress")
+
+
+def finish_with_rule(service):
+    service.submit("job", steps=6)
+    await_phase(service, "SUCCEEDED")
+    service.back.cleanup.retention.set_rule("default", Rule(checkpoint_days=1))
+    return find(service.storage, "job", 6)
+
+
+def test_pruning_keeps_the_latest_intact_checkpoint_and_marks_the_damaged_one(service):
+    flip_last_bit(service.storage, get_shard(finish_with_rule(service)))
+    service.clean_up(days=2)
+    assert (list_stored(service), list_damaged(service)) == ([4, 6], [6])
+
+
+def test_pruning_waits_for_a_missing_manifest_and_spares_its_shards(service):
+    bring_back = take_away(service, lineage.key("job", finish_with_rule(service).number))
+    service.clean_up(days=2)
+    assert list_stored(service) == [2, 4]
+    bring_back()
+    service.clean_up()
+    assert list_stored(service) == [find(service.storage, "job", None).step] == [6]
+
+
+@draw_seeds()
+def test_no_action_loses_the_newest_intact_checkpoint(tmp_path, seed):
+    Machine(tmp_path, seed).run(40)
+
+
+@pytest.mark.postgres
+def test_no_action_loses_it_across_migrations(tmp_path, postgres):
+    with run_moto() as server:
+        machine = Machine(tmp_path, 0, postgres.empty, server.config)
+        machine.perform(
+            "vanish",
+            "migrate_database",
+            "kill",
+            "bring_back",
+            "submit",
+            "train",
+            "damage",
+            "migrate_storage",
+            "copy_home",
+            "apply_rule",
+        )
+    assert machine.service.settings.database
+    assert machine.service.storage.is_remote
+
+
+@pytest.mark.endurance
+@pytest.mark.postgres
+@draw_seeds(range(100))
+def test_many_long_histories(tmp_path, postgres, seed):
+    with run_moto() as server:
+        targets = (postgres.empty, server.config) if seed % 4 == 0 else ()
+        Machine(tmp_path, seed, *targets).run(100)
