@@ -10,6 +10,7 @@ from service.clock import IntervalTimer
 from service.control.health.node_faults import find_refused_device
 from service.control.health.nodes import (
     DEVICE_RECOVERY,
+    MIN_ALARM_DURATION,
     MISCOMPUTES,
     OUTVOTED,
     QUARANTINE,
@@ -19,10 +20,11 @@ from service.control.health.nodes import (
     Cordon,
     apply_cordons,
     close_mismatched,
+    find_alarms,
     find_audited_nodes,
     find_faulty_devices,
     find_unhealthy_nodes,
-    renew_device_quarantines,
+    renew_quarantines,
 )
 from service.control.health.witnesses import (
     MIN_JOBS_AFFECTED,
@@ -62,6 +64,7 @@ class NodeMonitor:
         """By node. A job would use up its retries before the next poll of the devices."""
         self._is_convicted: dict[tuple[str, str], bool | None] = {}
         """By job and suspected node: whether the job's next passed audit ran without the node. None until it passes."""
+        self._alarm_since: dict[str, datetime] = {}
         self._crashes: dict[str, list[Witness]] = {}
         self._straggler_timers: dict[str, IntervalTimer] = {}
         self._slow_since: dict[str, dict[str, datetime]] = {}
@@ -143,7 +146,9 @@ class NodeMonitor:
         self._crashes = group_crashes(witnesses.values())
         suspects = ((each.job, node) for each in witnesses.values() for node in each.list_recent(OUTVOTED))
         self._is_convicted = {suspect: self._is_convicted.get(suspect) for suspect in suspects}
-        renewed = {item.id: item for item in renew_device_quarantines(cordons, alive, now)}
+        alarms = find_alarms(apply_cordons(alive.values(), cordons, now))
+        self._alarm_since = {node: min(now, self._alarm_since.get(node, now)) for node in alarms}
+        renewed = {item.id: item for item in renew_quarantines(cordons, alive, alarms, now)}
         current = [renewed.get(item.id, item) for item in cordons]
         ended = [item for item in current if item.has_expired(now) or is_refuted(item, witnesses)]
         if renewed or ended:
@@ -164,6 +169,7 @@ class NodeMonitor:
             *self._propose_for_audits(usable, witnesses),
             *self._propose_for_health(usable, witnesses, now),
             *self._propose_for_crashes(usable, now),
+            *self._propose_for_alarms(usable, now),
         )
         names = {node.name for node in alive.values()}
         new = limit_quarantines(proposed, (item for item in cordons if item.name in names))
@@ -201,6 +207,13 @@ class NodeMonitor:
             cured = [each for each in crashed if has_progressed_without(self._store.load_history(each.job), node, now)]
             if len(cured) >= MIN_JOBS_AFFECTED:
                 yield propose_for_crashes(usable[node], cured, now)
+
+    def _propose_for_alarms(self, usable: Mapping[str, Node], now: datetime) -> Iterator[Cordon]:
+        alarms = find_alarms(usable.values())
+        dismissed = self._store.list_dismissed_alarms() if alarms else set()
+        for node, why in alarms.items():
+            if node not in dismissed and now - self._alarm_since.get(node, now) >= MIN_ALARM_DURATION:
+                yield Cordon(node, usable[node].name, QUARANTINE, why, now + DEVICE_RECOVERY, "alarm")
 
     def _propose_for_devices(self, usable: Mapping[str, Node], now: datetime) -> Iterator[Cordon]:
         for node, why in (self._refused_devices | find_faulty_devices(usable.values())).items():

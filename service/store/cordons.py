@@ -67,11 +67,16 @@ class CordonStore(Repository):
         """Extend and end quarantines. One that ends early is lifted, so that the failures behind it stop counting."""
         with writing_as_leader(self._engine, term) as connection:
             for item in renewed:
-                values = columns_of("why", item.why) | {"by": item.by}
-                connection.execute(sa.update(t.cordons).filter_by(id=item.id).values(values))
+                connection.execute(sa.update(t.cordons).filter_by(id=item.id).values(by=item.by))
             for item in ended:
                 change = sa.delete(t.cordons) if item.has_expired(now) else sa.update(t.cordons).values(lifted=now)
                 connection.execute(change.filter_by(id=item.id, lifted=None))
+
+    def list_dismissed_alarms(self) -> set[str]:
+        """Return the nodes that an operator has uncordoned during a device's alarm."""
+        wanted = sa.select(t.cordons.c.node).where(t.cordons.c.fault == "alarm", t.cordons.c.lifted.is_not(None))
+        with reading(self._engine) as connection:
+            return set(connection.scalars(wanted))
 
     def list_witnesses(self, now: datetime, others: Collection[str] = ()) -> dict[str, Witness]:
         """Return the jobs that lost a host within the last hour, and `others`, by id."""

@@ -24,7 +24,7 @@ from workers.common.messages.reason import Reason, parts_of
 from workers.common.spec.model import JobSpec, Layout
 
 Row = dict[str, Any]
-NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "full_spec")
+NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "full_spec", "is_pinned_by_user")
 HOST_COLUMNS = {"mesh_position": "seat", "next_mesh_position": "next_seat"}
 LAYOUT_FIELDS = tuple(Layout.model_fields)
 _build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts

@@ -25,6 +25,7 @@ RANKS = 3
 MAX_CLOSED = 3
 MAX_FAILURES = {"crash": 2, "audit": 6, "samples": 6}
 """With one retry. Three failed audits exclude a node, and one more tests its node again."""
+SUBMISSIONS = {"crash": 3, "audit": 2}
 ALARMS = {
     "hot": {"health": "warning"},
     "failed query": {"health": "unknown"},
@@ -33,13 +34,15 @@ ALARMS = {
 }
 
 
-def buggy_jobs(run: Run, bug: str = "", interval: float = 0, submissions: int = 0) -> None:
-    """Submit a job several times whose fault recurs at an interval, on whichever node it runs."""
+def buggy_jobs(run: Run, bug: str = "", interval: float = 0, nodes: int = 0) -> None:
+    """Submit and resubmit a job whose fault recurs at an interval, on whichever node it runs."""
     bug = bug or run.random.choice((*MAX_FAILURES, "slowness"))
     interval = interval or run.random.choice(INTERVALS)
     run.log.append(f"{bug} every {interval} s")
-    _add_nodes(run, "abcdefghij")
-    for _ in range(submissions or (3 if bug == "crash" else run.random.randint(1, 2))):
+    # Without a spare node, every crash is on the same one.
+    nodes = nodes or (run.random.choice((RANKS, RANKS + 1, 10)) if bug == "crash" else 10)
+    _add_nodes(run, "abcdefghij"[:nodes])
+    for _ in range(SUBMISSIONS.get(bug, 1)):
         job = _submit(run, budgets={"RANK_CRASH": 1, "CORRUPTION": 1})
         if bug == "slowness":
             _stay_slow(run, job, interval)
@@ -69,7 +72,7 @@ def _stay_slow(run: Run, job: str, interval: float) -> None:
     """Slow down the newest rank, as if it had more work. Moving it gains nothing, so the job must soon stop trying."""
     began = run.now
     for _ in range(2):
-        for _ in range(45):
+        for _ in range(30):
             run.world.bad = {max(list_ranks(run, job), key=lambda host: host.order.name).order.node: "straggler"}
             _advance(run, 31 if run.trains(job) else 1.1)
         _advance_until(run, lambda: run.trains(job) == RANKS)
@@ -108,6 +111,8 @@ def passing_alarms(run: Run, alarms: tuple[str, ...] = ()) -> None:
 def _add_nodes(run: Run, names: str) -> None:
     run.world.scales = True
     run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 1, "NPU": 1}) for name in names}
+    for name in names:
+        set_device(run, name, health="ok")
 
 
 def _submit(run: Run, **changes: object) -> str:
@@ -141,7 +146,7 @@ def _observe(run: Run, seconds: float = 11) -> None:
             run.controller.close()
             run.controller = None
     _advance(run, seconds)
-    _advance(run, 11)
+    _advance(run, 21)
 
 
 def _advance(run: Run, seconds: float) -> None:

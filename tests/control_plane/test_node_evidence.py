@@ -27,11 +27,11 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("bug", "interval", "submissions"), [("crash", 5, 3), ("audit", 3 * DAY, 1), ("slowness", 5 * HOUR, 1)]
+    ("bug", "interval", "nodes"), [("crash", 5, 3), ("audit", 3 * DAY, 10), ("slowness", 5 * HOUR, 10)]
 )
-def test_a_fault_that_follows_a_job_leaves_no_node_closed(bug, interval, submissions):
+def test_a_fault_that_follows_a_job_leaves_no_node_closed(bug, interval, nodes):
     with databases() as folder:
-        run_schedule(folder, 0, lambda run: buggy_jobs(run, bug, interval, submissions))  # raises Broken
+        run_schedule(folder, 0, lambda run: buggy_jobs(run, bug, interval, nodes))  # raises Broken
 
 
 def test_the_penalties_for_an_alarm_end_with_it():

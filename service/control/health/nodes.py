@@ -4,7 +4,7 @@ A node is quarantined if its health check gives wrong results or is far slower t
 reports a fault, or if its hosts cannot be terminated. witnesses.py has the quarantines that rest on failures of jobs.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from math import inf
@@ -33,7 +33,9 @@ QUARANTINE_DURATION = timedelta(hours=1)
 DEVICE_RECOVERY = timedelta(minutes=5)
 """A device's quarantine and exclusions end this long after they were last renewed."""
 RENEWAL_INTERVAL = timedelta(minutes=1)
-QuarantineFault = Literal["", "health", "device", "crash", "audit"]
+MIN_ALARM_DURATION = timedelta(seconds=20)
+"""A device that has not failed must stay unschedulable for this long, because links flap."""
+QuarantineFault = Literal["", "health", "device", "alarm", "crash", "audit"]
 UNREACHABLE: Final = "UNREACHABLE"
 """Fault of a host that cannot be terminated although Ray considers its node alive."""
 MISCOMPUTES: Final = "MISCOMPUTES"
@@ -150,12 +152,24 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
 
 
 def find_faulty_devices(nodes: Iterable[Node]) -> dict[str, Reason]:
-    """Return the nodes with an accelerator on which no rank may start. Ray cannot exclude a single device."""
-    return {node.id: why for node in nodes if (why := describe_faults(node.devices) or _describe_unschedulable(node))}
+    """Return the nodes with an accelerator that reports a fault. Ray cannot exclude a single device."""
+    return {node.id: fault for node in nodes if (fault := describe_faults(node.devices))}
+
+
+def find_alarms(nodes: Collection[Node]) -> dict[str, Reason]:
+    """Return the nodes with an unschedulable device, if an open node has that kind of device without such an alarm.
+
+    The device still works, and its alarm may be permanent, as for a port that is not plugged in.
+    """
+    alarms = {node.id: why for node in nodes if (why := _describe_unschedulable(node))}
+    spare_kinds = {
+        each.kind for node in nodes if node.is_schedulable and node.id not in alarms for each in node.devices
+    }
+    return {node.id: alarms[node.id] for node in nodes if node.id in alarms and node.devices[0].kind in spare_kinds}
 
 
 def _describe_unschedulable(node: Node) -> Reason | None:
-    devices = (each for each in node.devices if not each.is_schedulable)
+    devices = (each for each in node.devices if not each.is_schedulable and each.health != "failed")
     named = [(f"{each.kind.upper()} {each.index}", each.detail) for each in devices]
     reasons = [Reason.of("device_takes_no_ranks", device=name, why=why) for name, why in named]
     return Reason.all(reasons) if reasons else None
@@ -163,17 +177,22 @@ def _describe_unschedulable(node: Node) -> Reason | None:
 
 def has_recovered(node: Node) -> bool:
     """Return whether all of a node's devices are usable again. A device that is being reset has an unknown status."""
-    return all(each.is_schedulable and each.health in ("ok", "warning") for each in node.devices)
+    return all(each.health in ("ok", "warning") for each in node.devices)
 
 
-def renew_device_quarantines(cordons: Iterable[Cordon], alive: Mapping[str, Node], now: datetime) -> list[Cordon]:
-    """Return the quarantines that must be extended, because a device has not recovered."""
+def renew_quarantines(
+    cordons: Iterable[Cordon], alive: Mapping[str, Node], alarms: Container[str], now: datetime
+) -> list[Cordon]:
+    """Return the quarantines that must be extended, because a device's fault or alarm lasts."""
+
+    def is_lasting(item: Cordon) -> bool:
+        if item.fault == "device":
+            return item.node in alive and not has_recovered(alive[item.node])
+        return item.fault == "alarm" and item.node in alarms
+
     end = now + DEVICE_RECOVERY
-    due = [item for item in cordons if item.fault == "device" and end - (item.by or end) >= RENEWAL_INTERVAL]
     return [
-        replace(item, by=end, why=find_faulty_devices([node]).get(node.id, item.why))
-        for item in due
-        if (node := alive.get(item.node)) is not None and not has_recovered(node)
+        replace(item, by=end) for item in cordons if is_lasting(item) and end - (item.by or end) >= RENEWAL_INTERVAL
     ]
 
 

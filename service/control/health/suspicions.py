@@ -55,7 +55,7 @@ def find_latest(suspicions: Suspicions, kind: ExclusionKind, nodes: Iterable[str
     return next((each for each in reversed(_select(suspicions, kind)) if wanted.issubset(each.nodes)), None)
 
 
-def judge(suspicions: Suspicions, new: Suspicion, *, can_move: bool) -> tuple[Suspicion, tuple[Suspicion, ...]]:
+def assign_blame(suspicions: Suspicions, new: Suspicion, *, can_move: bool) -> tuple[Suspicion, tuple[Suspicion, ...]]:
     """Return a new fault with its status, and the job's suspicions after it.
 
     `can_move`: whether the job would leave the nodes. Otherwise it could never show that the fault follows it.

@@ -14,14 +14,15 @@ from service.control.health.node_faults import NodeFault, find_failed_device, fi
 from service.control.health.nodes import DEVICE_RECOVERY, NODE_FAILURE_KINDS, RENEWAL_INTERVAL, has_recovered
 from service.control.health.suspicions import (
     AMBIGUOUS_KINDS,
+    assign_blame,
     awaits_retest,
     drop_settled,
     find_cleared_nodes,
     find_latest,
-    judge,
 )
 from service.control.lifecycle.draft import Draft
 from service.control.scheduling.constraints import fits_without
+from service.control.scheduling.pins import mention_pin
 from service.control.state.job import TRAINS, Exclusion, ExclusionKind, Phase, Suspicion
 from service.control.state.observation import Notice, Seen
 from workers.common.messages.reason import Reason, abridge
@@ -70,11 +71,11 @@ def _record_suspicion(draft: Draft, kind: ExclusionKind, nodes: tuple[str, ...],
     # A probe or a comparison of speeds shows a lasting fault at once.
     seconds = 0.0 if kind in ("probe", "straggler") else _measure_time_to_failure(draft, nodes)
     new = Suspicion(kind, nodes, job.runtime_at(draft.now), seconds)
-    judged, suspicions = judge(job.suspicions, new, can_move=can_move)
+    attributed, suspicions = assign_blame(job.suspicions, new, can_move=can_move)
     cleared = find_cleared_nodes(suspicions, kind) if kind in AUDIT_KINDS else set()
     exclusions = tuple(each for each in job.exclusions if each.kind != kind or not cleared.issuperset(each.nodes))
     draft.job = replace(job, suspicions=suspicions, exclusions=exclusions)
-    return judged.status != "unexplained" and not cleared.issuperset(nodes)
+    return attributed.status != "unexplained" and not cleared.issuperset(nodes)
 
 
 def _measure_time_to_failure(draft: Draft, nodes: tuple[str, ...]) -> float:
@@ -83,11 +84,6 @@ def _measure_time_to_failure(draft: Draft, nodes: tuple[str, ...]) -> float:
         return 0.0
     launched = min((host.wanted_at or draft.now for host in draft.hosts if host.node in nodes), default=draft.now)
     return (draft.now - max(launched, draft.job.started_at or launched)).total_seconds()
-
-
-def has_exclusion_left(exclusions: Iterable[Exclusion], kind: ExclusionKind) -> bool:
-    """Return whether a job with these exclusions may blame another node for this kind of fault."""
-    return sum(each.kind == kind for each in exclusions) < 3
 
 
 def expire_exclusions(draft: Draft) -> None:
@@ -141,7 +137,8 @@ def _drop_upgraded_nodes(exclusion: Exclusion, seen: Seen) -> Exclusion:
 
 
 def describe_capacity(draft: Draft, offered: Reason) -> Reason:
-    """Extend the scheduler's description of the missing capacity with the job's exclusions."""
+    """Extend the scheduler's description of the missing capacity with the job's pin and exclusions."""
+    offered = mention_pin(draft.job, offered)
     return Reason.all([offered, *(_describe_exclusion(each, draft.seen) for each in draft.job.exclusions)])
 
 
@@ -172,12 +169,14 @@ def excuse_node_faults(draft: Draft, causes: Mapping[int, Cause]) -> dict[int, C
     distinct = {(fault.kind, fault.nodes): fault for fault in faults.values() if fault}
     explained = {key for key, fault in distinct.items() if exclude_nodes(draft, fault)}
     _avoid_shared_crashes(draft, {number: causes[number] for number, fault in faults.items() if fault is None})
-    judged = dict(causes)
+    attributed = dict(causes)
     for number, fault in faults.items():
         if fault is not None:
             is_explained = (fault.kind, fault.nodes) in explained
-            judged[number] = excuse(causes[number]) if is_explained else _withhold_blame(draft, causes[number], fault)
-    return judged
+            attributed[number] = (
+                excuse(causes[number]) if is_explained else _withhold_blame(draft, causes[number], fault)
+            )
+    return attributed
 
 
 def _withhold_blame(draft: Draft, cause: Cause, fault: NodeFault) -> Cause:

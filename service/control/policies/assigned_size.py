@@ -17,16 +17,18 @@ from workers.common.messages.reason import Reason, in_ranks
 def follow_offer(draft: Draft, offer: Offer) -> None:
     """Release the hosts that the scheduler reclaims, and raise the target to the ranks that it assigns."""
     job = draft.job
+    released = (draft.wanted_hosts() - draft.evicted()).intersection(offer.released) if offer.released else set()
     if not job.is_resizable:
         if job.aim is not None:
             draft.job = replace(job, aim=None)
-        return
-    if offer.released:
-        released = (draft.wanted_hosts() - draft.evicted()).intersection(offer.released)
-        if released:
+        if released and job.is_pinned_by_user:  # the pin exceeds the team's quota (see scheduling/pins.py)
             _release(draft, released)
-            _set_aim(draft, offer.ranks, offer.why)
-            return
+            draft.emit("SCALING", offer.why)
+        return
+    if released:
+        _release(draft, released)
+        _set_aim(draft, offer.ranks, offer.why)
+        return
     # Unless the elastic policy sizes the job, its autoscaler decides on the ranks beyond the request.
     ranks = offer.ranks if offer.is_sized else min(offer.ranks, job.requested_ranks)
     if ranks > job.unrounded_target:

@@ -26,6 +26,7 @@ from service.control.ranks.standby import (
 )
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job
+from service.control.scheduling.pins import mention_pin
 from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
@@ -68,7 +69,8 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     selected += _launch_ahead(draft, offer, selected, max_ranks, target)
     if len(selected) < max(job.min_ranks, replica_size):
         if offer.text:  # otherwise the missing capacity is computed in the next iteration
-            draft.explain("LAYOUT", Reason.of("layout_waits", missing=max_ranks - len(selected), room=offer.text))
+            room = mention_pin(job, offer.text)
+            draft.explain("LAYOUT", Reason.of("layout_waits", missing=max_ranks - len(selected), room=room))
         return None
     in_full_replicas = len(selected) // replica_size * replica_size
     draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(in_full_replicas)))

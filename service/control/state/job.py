@@ -264,6 +264,7 @@ class Job:
     """Overrides the spec's priority."""
     desired_run: str = "run"
     """'run' or 'cancel'."""
+    is_pinned_by_user: bool = False
     desired_ranks: int | None = None
     """Requested number of ranks; None enables autoscaling."""
     desired_leaving: tuple[int, ...] = ()
@@ -437,10 +438,11 @@ class Job:
 
     @property
     def min_ranks(self) -> int:
-        """The minimum number of ranks required to start."""
+        """The minimum number of ranks required to start. A user's pin does not raise it."""
         if self.desired_ranks is None:
             return self.spec.min_ranks
-        return min(self.desired_ranks, self.target)  # a pinned count need not fill the replicas of an automatic layout
+        pinned = min(self.desired_ranks, self.target)  # it need not fill the replicas of an automatic layout
+        return min(pinned, self.spec.min_ranks) if self.is_pinned_by_user else pinned
 
     @property
     def is_autoscaled(self) -> bool:

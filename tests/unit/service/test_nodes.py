@@ -148,6 +148,26 @@ def test_stored_failures_begin_and_end_quarantines(database, tmp_path):
     databases.close()
 
 
+def test_a_lasting_alarm_closes_a_node_only_if_another_can_replace_it_and_no_operator_objects(tmp_path):
+    def list_closed(seconds, unplugged):
+        nodes = [
+            replace(each, devices=(DeviceStatus("npu", 0, is_schedulable=each.id not in unplugged),)) for each in TWO
+        ]
+        shown = monitor.refresh_cordons(Capacity((*nodes, *capacity(head=4).nodes)), at(seconds)).nodes
+        return "".join(node.id for node in shown if node.closed)
+
+    databases = Databases(tmp_path, None)
+    term = new_term(databases.engine, "test", NOW)
+    store = CordonStore(databases.engine)
+    JobStore(databases.engine, term).show_nodes(TWO, NOW)
+    monitor = NodeMonitor(store, term)
+    assert [list_closed(seconds, "ab") for seconds in (0, 30)] == ["", ""]
+    assert [list_closed(seconds, "a") for seconds in (60, 71, 82, 4000)] == ["", "", "a", "a"]
+    store.open("node-a", at(4001))
+    assert [list_closed(seconds, "a") for seconds in (4020, 9000)] == ["", ""]
+    databases.close()
+
+
 def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) -> None:
     databases = Databases(tmp_path, database)  # type: ignore[arg-type]
     term = new_term(databases.engine, "test", NOW)

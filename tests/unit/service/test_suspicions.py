@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from service.control.health.reported import AuditedHosts, read_audited_hosts
-from service.control.health.suspicions import drop_settled, find_cleared_nodes, judge
+from service.control.health.suspicions import assign_blame, drop_settled, find_cleared_nodes
 from service.control.state.job import Suspicion
 from service.settings import ROOT
 from workers.common.messages.reason import Reason
@@ -19,15 +19,15 @@ DAY = 86400
 
 
 def meet(faults):
-    """Judge faults given as (node, seconds since the last one, time to failure). Return the statuses and what is open."""
+    """Judge faults given as (node, seconds since the last one, time to failure). Return statuses and suspicions."""
     suspicions = ()
     runtime = 0
     statuses = []
     for node, gap, seconds in faults:
         runtime += gap
         new = Suspicion("audit", (node,), runtime, seconds)
-        judged, suspicions = judge(drop_settled(suspicions, runtime), new, can_move=True)
-        statuses.append(judged.status)
+        attributed, suspicions = assign_blame(drop_settled(suspicions, runtime), new, can_move=True)
+        statuses.append(attributed.status)
     return statuses, suspicions
 
 

@@ -12,6 +12,7 @@ from workers.common.release import UNREPORTED_RELEASE
 from workers.common.wire.costs import Survey
 from workers.common.wire.progress import Progress
 from workers.common.wire.protocol import Layout
+from workers.common.wire.rollout_times import RolloutTimes
 
 Counts = dict[str, float]
 IN_STEPS = ("training", "evaluating", "saving")
@@ -191,6 +192,8 @@ class RankReport(msgspec.Struct, frozen=True):
     """Seconds from the rank's launch to its latest startup progress. Set by the host."""
     work_seconds: float = 0.0
     """Median time to read and compute a micro-batch. Unlike `shard_seconds`, it includes what prefetching hides."""
+    rollouts: RolloutTimes | None = None
+    """Set in an on-policy job, once `step_seconds` is."""
 
 
 class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
