@@ -89,7 +89,6 @@ def up(
     check_isolation(wanted)
     # The service waits for its known database, as after a reboot. A new one is more likely to be mistyped.
     settings = _prepare_home(wanted, s3.options, allows_outage=wanted.database == _load_stored_settings().database)
-    refuse_second_service(settings)
     show_isolation(settings)
     show_npu_warnings()
     if label is not None:
@@ -263,6 +262,8 @@ def _prepare_home(wanted: Settings, s3: StorageOptions, *, allows_outage: bool) 
         require_independent(wanted)
     if warning := check_server(wanted.database, allows_outage=allows_outage):
         err.print(f"warning: {warning}")
+    if not wanted.ray_address:  # `muster up` starts its own Ray, whereas a configured machine may be a replica
+        refuse_second_service(wanted)
     create_home(wanted.home)
     configure_storage(wanted.home, s3, os.environ)
     _switch_database(_load_stored_settings(), wanted)

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from service import presence
-from service.errors import Unsupported
 from service.install import lifetime, supervisor
 from service.install.copies import refuse_second_service
 from service.install.home import prepare
@@ -101,5 +100,7 @@ def test_up_refuses_a_database_that_another_host_leads(tmp_path, postgres, monke
     with closing(Databases(tmp_path, settings.database)) as databases:
         assert lease.ClockLease(databases.engine, "first-host:7").is_held()
     monkeypatch.setattr(lease, "LEASE_DURATION", timedelta())
-    with pytest.raises(Unsupported, match="host first-host;"):
-        refuse_second_service(settings)
+    settings.save()
+    monkeypatch.setattr(lifetime, "start_detached", lambda *_: pytest.fail("started"))
+    refused = CliRunner().invoke(app, ["up"], env={"MUSTER_HOME": str(tmp_path)})
+    assert (refused.exit_code, "first-host;" in refused.output, load_settings(tmp_path)) == (3, True, settings)
