@@ -274,6 +274,20 @@ class DeviceInfo(TypedDict):
     """In degrees Celsius."""
     hccl: Literal["unchecked", "failed", "outdated", "unreadable", "node", "cluster"] | None
     """For an NPU, the result of `muster doctor`'s HCCL checks. A pass holds within the node, or across the cluster."""
+    is_schedulable: bool
+    """False if running ranks may stay but no new rank should start, such as while the device's link is down."""
+
+
+class Penalty(TypedDict):
+    """A quarantine, which closes a node to all jobs, or its exclusion by one job."""
+
+    kind: Literal["quarantine", "exclusion"]
+    jobs: list[str]
+    """The ids of the jobs that caused it, except for those of other teams."""
+    until: Timestamp | None
+    """None if it does not expire. The penalty for a device is extended while its fault lasts."""
+    reason: str
+    reason_parts: SentenceParts | None
 
 
 class Node(TypedDict):
@@ -292,6 +306,7 @@ class Node(TypedDict):
     seen: Timestamp
     ranks: int
     jobs: list[JobOnNode]
+    penalties: list[Penalty]
 
 
 class Generation(TypedDict):

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
@@ -82,14 +83,11 @@ class CordonStore(Repository):
         """Return the jobs that lost a host within the last hour, and `others`, by id."""
         recent = sa.select(t.hosts.c.job).where(t.hosts.c.lost_at > now - LOSS_WINDOW)
         ids = sa.union(recent, sa.select(t.jobs.c.id).where(t.jobs.c.id.in_(list(others))))
-        columns = *t.jobs.c["id", "owner", "suspicions"], t.jobs.c.failure["kind"].as_string()
+        columns = *t.jobs.c["id", "owner", "suspicions"], t.jobs.c.failure["kind"].as_string().label("failure")
         with reading(self._engine) as connection:
             rows = connection.execute(sa.select(*columns).where(t.jobs.c.id.in_(ids)).order_by(t.jobs.c.id)).all()
             losses = _load_losses(connection, t.hosts.c.job.in_(ids), now) if rows else {}
-        return {
-            job: Witness(job, owner, tuple(losses[job]), suspicions_from(suspicions), failure == CORRUPTION)
-            for job, owner, suspicions, failure in rows
-        }
+        return {row.id: _build_witness(row, losses[row.id]) for row in rows}
 
     def load_history(self, job: str) -> History:
         """Return a job's history, which is empty if the job was deleted."""
@@ -107,6 +105,10 @@ def load_cordons(connection: Connection) -> tuple[Cordon, ...]:
         values |= {"why": message_from(row, "why"), "jobs": tuple(row["jobs"])}
         cordons.append(Cordon(**values))
     return tuple(cordons)
+
+
+def _build_witness(row: Any, losses: Iterable[Loss]) -> Witness:
+    return Witness(row.id, row.owner, tuple(losses), suspicions_from(row.suspicions), row.failure == CORRUPTION)
 
 
 def _load_losses(connection: Connection, is_wanted: sa.ColumnElement[bool], now: datetime) -> dict[str, list[Loss]]:

@@ -70,16 +70,21 @@ def _fail_repeatedly(run: Run, job: str, bug: str, interval: float) -> None:
 
 def _stay_slow(run: Run, job: str, interval: float) -> None:
     """Slow down the newest rank, as if it had more work. Moving it gains nothing, so the job must soon stop trying."""
-    began = run.now
-    for _ in range(2):
-        for _ in range(30):
-            run.world.bad = {max(list_ranks(run, job), key=lambda host: host.order.name).order.node: "straggler"}
+
+    def count_moves(turns: int, enough: int) -> int:
+        for _ in range(turns):
+            newest = max(list_ranks(run, job), key=lambda host: host.order.name)
+            run.world.bad = {newest.order.node: "straggler"}
             _advance(run, 31 if run.trains(job) else 1.1)
-        _advance_until(run, lambda: run.trains(job) == RANKS)
-        moves = len(list_exclusions(run, job))
-        assert 0 < moves <= MAX_CLOSED * (1 + (run.now - began).days), f"{job} has left {moves} healthy nodes"
-        assert not list_closed(run)
-        _advance(run, interval)
+            if len(list_exclusions(run, job)) >= enough:
+                break
+        _advance_until(run, lambda: run.trains(job) == len(list_ranks(run, job)) == RANKS)
+        return len(list_exclusions(run, job))
+
+    assert count_moves(150, MAX_CLOSED) == MAX_CLOSED
+    _observe(run, interval)
+    limit = MAX_CLOSED if interval < DAY else 2 * MAX_CLOSED
+    assert count_moves(15 if interval < DAY else 50, limit + 1) <= limit, f"{job} has left over {limit} healthy nodes"
     run.world.bad = {}
     RequestStore(run.engine).cancel(job, run.now)
 
@@ -95,7 +100,7 @@ def passing_alarms(run: Run, alarms: tuple[str, ...] = ()) -> None:
         expected = {node} if alarm in ("link down", "reset") else set(), {node} if alarm == "reset" else set()
         set_device(run, node, **ALARMS[alarm])
         _observe(run)
-        _advance_until(run, lambda: run.trains(job) == RANKS)
+        _advance_until(run, lambda: run.trains(job) == len(list_ranks(run, job)) == RANKS)
         _observe(run, run.random.choice(INTERVALS))
         assert (list_closed(run), _list_excluded(run, job)) == expected, f"wrong penalties for {alarm}"
         assert host.is_well == (alarm != "reset")

@@ -5,7 +5,9 @@ from datetime import timedelta
 import pytest
 
 from service.control.state.observation import Node
+from service.store.cordons import CordonStore
 from service.store.queries import Queries
+from service.store.requests import RequestStore
 from tests.control_plane.buggy_jobs import (
     ALARMS,
     DAY,
@@ -63,6 +65,21 @@ def test_a_buggy_job_in_a_small_cluster_fails_instead_of_waiting_for_the_nodes_t
             fail_audit(cluster, list_ranks(cluster, "job")[1])
         cluster.until(lambda: cluster.phases["job"] == "FAILED" and not list_closed(cluster))
         assert has_code(cluster.row("job").reason, "fault_follows_job")
+
+
+def test_a_pause_and_an_uncordon_do_not_restore_the_limit():
+    with shared_cluster(a=1, b=1, c=1) as cluster:
+        cluster.submit("job", 2, audit=0.1, budgets={"CORRUPTION": 0})
+        for _ in range(5):
+            RequestStore(cluster.engine).pause("job", False, cluster.now)
+            cluster.reach(job=2)
+            cluster.advance(1, 5 * HOUR)
+            fail_audit(cluster, list_ranks(cluster, "job")[0])
+            cluster.advance()
+            RequestStore(cluster.engine).pause("job", True, cluster.now)
+            cluster.advance(3)
+            CordonStore(cluster.engine).open("a", cluster.now)
+        assert cluster.phases["job"] == "FAILED"
 
 
 def test_resubmissions_share_the_limit_of_their_user():

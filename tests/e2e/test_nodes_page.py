@@ -4,10 +4,12 @@ import pytest
 from playwright.sync_api import expect
 
 from service.clock import utc_now
+from service.control.health.nodes import QUARANTINE, Cordon
 from service.control.state.observation import Node
 from service.store.disks import SCRATCH_KEY
 from tests.e2e.served import assert_accessible, chromium, enter, served
 from tests.fakes.device_tools import ASCEND_910B
+from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DeviceStatus
 from workers.host.telemetry import parse_npu_smi
 
@@ -35,11 +37,16 @@ def patch_response(page, path, change):
 @pytest.mark.parametrize("locale", TEXTS)
 def test_devices_and_labels_are_shown(tmp_path, locale):
     hidden = {"job": "", "name": "other teams", "ranks": 2, "resources": {"NPU": 2}, "cpu": None, "memory": None}
-    devices = (*parse_npu_smi(ASCEND_910B.format(health="Critical")), DeviceStatus("gpu", None, detail="<b>no tool</b>"))
+    devices = (
+        *parse_npu_smi(ASCEND_910B.format(health="Critical")),
+        DeviceStatus("gpu", None, detail="<b>no tool</b>"),
+    )
     with served(tmp_path) as (bench, url), chromium() as browser:
         bench.submit()
         node = Node("a1", "big", {"CPU": 8.0, "NPU": 2.0}, labels={"rack": "r7"}, devices=devices)
-        bench.lead().jobs.show_nodes([node], utc_now(), {"a1": {SCRATCH_KEY: (200 << 30, 0)}})
+        stores = bench.lead()
+        stores.cordons.add([Cordon("a1", "big", QUARANTINE, Reason("a broken fan"))], stores.jobs.term, utc_now())
+        stores.jobs.show_nodes([node], utc_now(), {"a1": {SCRATCH_KEY: (200 << 30, 0)}})
         bench.backend.disks.refresh()
         failed, usage, others, suspended = TEXTS[locale]
         page = enter(browser.new_page(locale=locale), bench.operator, url)
@@ -52,6 +59,7 @@ def test_devices_and_labels_are_shown(tmp_path, locale):
         expect(device).to_contain_text(usage)
         expect(page.locator("li", has_text="GPU")).to_contain_text("<b>no tool</b>")
         expect(page.locator(".node")).to_contain_text("rack=r7")
+        expect(page.locator(".node")).to_contain_text("a broken fan")
         expect(page.locator(".node li", has_text=others)).to_be_visible()
         expect(page.locator(".node a")).to_have_count(0)
         expect(page.locator("#waits li")).to_contain_text(suspended)

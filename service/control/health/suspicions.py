@@ -13,6 +13,7 @@ from service.control.state.job import ExclusionKind, Suspicion
 
 AMBIGUOUS_KINDS = "probe", "samples", "audit", "straggler", "crash"
 """The faults that the job's own code can also cause."""
+AUDIT_KINDS = "audit", "samples"
 MAX_BLAMED = 3
 """Per kind. A fault that follows the job further is probably the job's."""
 MAX_UNEXPLAINED = 3
@@ -65,8 +66,8 @@ def assign_blame(suspicions: Suspicions, new: Suspicion, *, can_move: bool) -> t
     follows_job = len(unexplained) >= MAX_UNEXPLAINED
     if earlier is not None and not follows_job and _reproduces(new, earlier):
         return _append(suspicions, replace(new, status="reproduced"), earlier)
-    if earlier is not None and earlier.status != "unexplained" and _is_immediate(new):
-        return earlier, tuple(suspicions)  # the nodes are still bad after their exclusion
+    if earlier is not None and _is_still_bad(new, earlier, can_move=can_move):
+        return earlier, tuple(suspicions)
     is_first = not _select(suspicions, new.kind)
     has_credit = may_blame(suspicions, new.kind) and not follows_job
     if is_first or (can_move and has_credit):
@@ -77,6 +78,16 @@ def assign_blame(suspicions: Suspicions, new: Suspicion, *, can_move: bool) -> t
 def _reproduces(new: Suspicion, earlier: Suspicion) -> bool:
     """Return whether nodes that had worked for long now fail at once, as hardware does after it has broken."""
     return not _is_immediate(earlier) and TIME_RATIO * new.time_to_failure <= earlier.time_to_failure
+
+
+def _is_still_bad(new: Suspicion, earlier: Suspicion, *, can_move: bool) -> bool:
+    """Return whether blamed nodes fail again at once, which does not count as another fault.
+
+    A pause also returns a job to its excluded nodes, so an excused restart needs some training elsewhere in between.
+    """
+    has_trained_since = new.runtime - earlier.runtime >= MIN_CLEAN_SECONDS / 2
+    is_free_restart = can_move and new.kind in AUDIT_KINDS and not has_trained_since
+    return earlier.status != "unexplained" and _is_immediate(new) and not is_free_restart
 
 
 def _append(

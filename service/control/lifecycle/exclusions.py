@@ -14,6 +14,7 @@ from service.control.health.node_faults import NodeFault, find_failed_device, fi
 from service.control.health.nodes import DEVICE_RECOVERY, NODE_FAILURE_KINDS, RENEWAL_INTERVAL, has_recovered
 from service.control.health.suspicions import (
     AMBIGUOUS_KINDS,
+    AUDIT_KINDS,
     assign_blame,
     awaits_retest,
     drop_settled,
@@ -35,7 +36,6 @@ DURATIONS: Mapping[ExclusionKind, timedelta] = {
     "samples": timedelta(hours=24),  # the next rank on the node would cost a restart from a checkpoint
 }
 DEFAULT_DURATION = timedelta(hours=1)
-AUDIT_KINDS = "audit", "samples"
 RECHECK_INTERVAL = timedelta(seconds=10)
 MAX_QUOTED_NODES = 3
 """The nodes whose times the exclusion of several stragglers quotes."""

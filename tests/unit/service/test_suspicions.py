@@ -38,10 +38,15 @@ def test_a_periodic_fault_blames_three_nodes_and_then_clears_them(interval):
     assert find_cleared_nodes(suspicions, "audit") >= set("abc")
 
 
-@pytest.mark.parametrize(("nodes", "gap"), [("abcdefgh", DAY), ("aaaaaaaa", 5)], ids=["new nodes", "the same node"])
+@pytest.mark.parametrize(("nodes", "gap"), [("abcdefgh", DAY), ("aaaaaaaa", 3500)], ids=["new nodes", "the same node"])
 def test_nodes_that_fail_at_once_are_always_blamed(nodes, gap):
     statuses, _ = meet((node, gap, 5) for node in nodes)
     assert set(statuses) == {"blamed"}
+
+
+def test_a_job_that_returns_to_its_node_without_training_elsewhere_reaches_the_limit():
+    statuses, _ = meet([("a", 5, 5)] * 4)
+    assert statuses == ["blamed"] * 3 + ["unexplained"]
 
 
 def test_a_later_bug_does_not_clear_a_node_that_broke_before():
