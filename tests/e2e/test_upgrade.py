@@ -16,7 +16,7 @@ from tests.e2e.jobs import lived, undisturbed
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
 from tests.migrations.live_upgrade import LENGTH
-from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, extract_release
+from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import TINY, Json, Muster, cli
@@ -91,8 +91,9 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     [
         pytest.param(RELEASE_0_2, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_2),
         pytest.param(RELEASE_0_3, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_3),
+        pytest.param(RELEASE_0_4, ["controller", "node"], marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_4),
         pytest.param(LATEST, ["controller", "node"], marks=pytest.mark.release, id=LATEST),
-        pytest.param(LATEST, ["node", "controller"], marks=pytest.mark.endurance, id="node first"),
+        pytest.param(RELEASE_0_4, ["node", "controller"], marks=pytest.mark.endurance, id="node first"),
     ],
 )
 def test_training_continues_through_a_controller_upgrade(
@@ -100,14 +101,27 @@ def test_training_continues_through_a_controller_upgrade(
 ) -> None:
     """The old ranks train on until both the controller and the node are upgraded. The job then moves."""
     found = run_upgrade("live_upgrade", release, tmp_path, postgres.empty(), *parts)
-    assert found["phase"] == "SUCCEEDED", found["reason"]
+    check_undisturbed(found, kills=2 if parts == ["controller", "node"] else 1)
     assert found["has_survived"] == [True, False][: len(parts)]
     assert found["upgrades"].count("release_changed") == len(parts) - 1
-    kills = 2 if parts == ["controller", "node"] else 1
+
+
+def check_undisturbed(found: Json, kills: int) -> None:
+    assert found["phase"] == "SUCCEEDED", found["reason"]
     failures = [outcome for outcome in found["outcomes"] if outcome not in ("RESCALE", "SUPERSEDED", "FINISHED")]
     assert failures == ["RANK_CRASH"] * kills, "only the kills use retries"
     assert found["result"]["weights_sha256"] == undisturbed(TINY, **LENGTH)["weights_sha256"]
     assert found["steps_redone"] == 0
+
+
+@pytest.mark.endurance
+@pytest.mark.postgres
+@needs_root
+def test_the_released_controller_moves_a_job_to_an_upgraded_node(tmp_path: Path, postgres: Postgres) -> None:
+    found = run_upgrade("live_upgrade", LATEST, tmp_path, postgres.empty(), "node", "controller")
+    assert found["has_survived"] == [False, False]
+    assert found["upgrades"] == ["release_changed"]
+    check_undisturbed(found, kills=2)
 
 
 def split_at_restart(log: Path) -> tuple[list[str], str]:

@@ -4,11 +4,12 @@ A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its 
 `muster backup` archive without machine-specific names, with the checkpoints and program of a running job.
 
 The subfolder `paused` holds a second installation, with a paused job for each way of training, a paused branch and a
-paused sweep. `isolated` holds a third one, which runs with `--isolation teams`. Copy this package and
-tests/programs/combined into that release's tree (`git archive`), and run it there as root. Then record
-the results of that release; see recorded.py.
+paused sweep. Its node has an emulated NPU. `isolated` holds a third one, which runs with `--isolation teams`.
+Copy this package and tests/programs/combined into that release's tree (`git archive`), and run it there as root.
+Then record the results of that release; see recorded.py.
 """
 
+import io
 import json
 import os
 import shutil
@@ -17,14 +18,16 @@ import sqlite3
 import sys
 import tarfile
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 from service.settings import ROOT, Settings
 from service.store.backup import back_up
+from service.store.ownership import MARKER
 from tests.eventually import eventually
 from tests.isolation.installation import create_environment, public_folder
-from tests.migrations.releases import run_service
+from tests.migrations.finetunes import describe_finetunes
+from tests.migrations.releases import emulate_npu, run_service
 from tests.service_fixture import DIGITS, Muster
 from tests.tiny_chat_model import write_model
 from tests.token_sources import write_source
@@ -34,6 +37,7 @@ KEPT = Path(__file__).parent
 FILES = ("muster.db", "metrics.db")
 RECIPE = ROOT / "workers" / "recipes" / "finetune"
 COMBINED = ROOT / "tests" / "programs" / "combined"
+TIMEOUT_SECONDS = 300
 PACE_MS = 150
 """Slows a job down enough to pause it before its last step."""
 TWO_RANKS = {"initial": 2, "min": 2, "max": 2}
@@ -60,7 +64,7 @@ PRETRAINING |= {"weights": "letters=2,digits=1", "phases": ["12steps:letters=1,d
 
 def kill_one(muster: Muster, job: str) -> None:
     """SIGKILL the job's last rank once it has trained a while."""
-    eventually(lambda: muster.client.job(job)["step"] > 50, 120)
+    eventually(lambda: muster.client.job(job)["step"] > 50, TIMEOUT_SECONDS)
     os.kill(muster.client.rows(job, "ranks")[-1]["pid"], signal.SIGKILL)
 
 
@@ -70,20 +74,20 @@ def live(muster: Muster) -> list[str]:
     kill_one(muster, trained)
     failed = muster.submit(name="failed", params={"fault": "nan"})
     cancelled = muster.submit(name="cancelled", epochs=100_000)
-    eventually(lambda: muster.client.job(cancelled)["phase"] == "RUNNING", 120)
+    eventually(lambda: muster.client.job(cancelled)["phase"] == "RUNNING", TIMEOUT_SECONDS)
     muster.client.cancel(cancelled)
     for job in (trained, failed, cancelled):
         muster.client.wait(job)
-    running = muster.submit(name="running", epochs=100_000)
+    running = muster.submit(name="running", epochs=100_000, pace_ms=PACE_MS)  # leaves the CPU to the next job
     goes_on = muster.submit(DIGITS, name="goes-on", pace_ms=20)
     for job, step in ((running, 20), (goes_on, 90)):
-        eventually(lambda job=job, step=step: muster.client.job(job)["step"] > step, 120)  # type: ignore[misc]
+        eventually(lambda job=job, step=step: muster.client.job(job)["step"] > step, TIMEOUT_SECONDS)  # type: ignore[misc]
     return [goes_on]
 
 
 def pause_jobs(muster: Muster) -> list[str]:
     """Pause a job of each kind in the middle of training, and return them."""
-    jobs = pause_pretraining(muster)
+    jobs = [*pause_finetunes(muster), *pause_pretraining(muster)]
     jobs += [
         pause_job(muster, muster.submit(KEPT / "program", name=name, pace_ms=PACE_MS, **fields))
         for name, fields in VARIANTS.items()
@@ -95,6 +99,14 @@ def pause_jobs(muster: Muster) -> list[str]:
     assert muster.kinds(rollback).count("ANOMALY") == 1, "rollback was paused too late; use an idle machine"
     jobs.append(pause_job(muster, muster.submit(COMBINED, name="audit", pace_ms=PACE_MS, **AUDIT), 13))
     return [*jobs, *pause_sweep(muster)]
+
+
+def pause_finetunes(muster: Muster) -> list[str]:
+    """Pause a GRPO job, a DeepSeek job and an NPU job with experts, and return them."""
+    return [
+        pause_job(muster, muster.submit(RECIPE, name=name, pace_ms=8 * PACE_MS, **fields), 2)
+        for name, fields in describe_finetunes(muster.home).items()
+    ]
 
 
 def write_sources(folder: Path) -> dict[str, str]:
@@ -109,7 +121,7 @@ def pause_pretraining(muster: Muster) -> list[str]:
     """Pause a pretraining job, and then a branch of it in its cooldown. The sources are uploaded, and so stored too."""
     client = muster.client
     sources = write_sources(muster.home)
-    spec = client.pretrain(NEW_MODEL, sources, dry_run=True, ranks=1, **PRETRAINING)["spec"]
+    spec = client.pretrain(NEW_MODEL, sources, dry_run=True, ranks=1, device="cpu", **PRETRAINING)["spec"]
     del spec["bundle"]
     spec["params"]["sources"] = {name: name for name in sources}
     spec |= {"name": "pretrain", "data": sources, "pace_ms": 2 * PACE_MS}
@@ -129,9 +141,9 @@ def pause_sweep(muster: Muster) -> list[str]:
     def list_trials() -> list:
         return client.jobs(label=[f"sweep={sweep}"])
 
-    eventually(lambda: all(job["step"] >= 3 for job in list_trials()), 120)
+    eventually(lambda: all(job["step"] >= 3 for job in list_trials()), TIMEOUT_SECONDS)
     client.control_sweep(sweep, "pause")
-    eventually(lambda: all(job["phase"] == "WAITING" for job in list_trials()), 120)
+    eventually(lambda: all(job["phase"] == "WAITING" for job in list_trials()), TIMEOUT_SECONDS)
     assert min(job["step"] for job in list_trials()) < 20, "the sweep was paused too late; use an idle machine"
     return [job["id"] for job in list_trials()]
 
@@ -156,9 +168,9 @@ def submit_lora(muster: Muster) -> str:
 
 def pause_job(muster: Muster, job: str, step: int = 3) -> str:
     """Pause a job after a step, wait until it has saved a checkpoint and stopped, and return it."""
-    eventually(lambda: (found := muster.client.job(job))["step"] >= step or found["phase"] == "FAILED", 120)
+    eventually(lambda: (found := muster.client.job(job))["step"] >= step or found["phase"] == "FAILED", TIMEOUT_SECONDS)
     muster.client.wish(job, "pause")
-    eventually(lambda: muster.client.job(job)["phase"] in ("WAITING", "SUCCEEDED", "FAILED"), 120)
+    eventually(lambda: muster.client.job(job)["phase"] in ("WAITING", "SUCCEEDED", "FAILED"), TIMEOUT_SECONDS)
     found = muster.client.job(job)
     assert found["phase"] == "WAITING", found["reason"]
     assert 0 < found["step"] < found["steps_total"], f"{found['name']} was paused too late; use an idle machine"
@@ -173,8 +185,19 @@ def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str])
         with closing(sqlite3.connect(home / name)) as source:
             source.execute("VACUUM INTO ?", (str(folder / name),))
         forget_names(folder / name, names)
+    pack_storage(home, folder, jobs, names)
+
+
+def pack_storage(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str]) -> None:
+    """Archive the storage with the files of some jobs, and without this machine's paths in its owner's marker."""
+    marker = (home / "storage" / MARKER).read_bytes()
+    for old, new in names.items():
+        marker = marker.replace(old.encode(), new.encode())
+    entry = tarfile.TarInfo(f"storage/{MARKER}")
+    entry.size = len(marker)
     with tarfile.open(folder / "storage.tar.xz", "w:xz") as archive:  # unlike gzip, it finds repeated tensors
         archive.add(home / "storage", "storage", filter=lambda item: _nameless(item, jobs))
+        archive.addfile(entry, io.BytesIO(marker))
 
 
 def forget_names(path: Path, names: dict[str, str]) -> None:
@@ -195,7 +218,8 @@ def forget_names(path: Path, names: dict[str, str]) -> None:
 
 def _nameless(item: tarfile.TarInfo, jobs: Collection[str]) -> tarfile.TarInfo | None:
     parts = Path(item.name).parts
-    if parts[1:2] == ("jobs",) and parts[2:] and parts[2] not in jobs:
+    is_of_other_job = parts[1:2] == ("jobs",) and parts[2:] and parts[2] not in jobs
+    if is_of_other_job or parts[1:] == (MARKER,):
         return None
     item.uname = ""
     item.gname = ""
@@ -213,9 +237,11 @@ def archive(home: Path, folder: Path) -> None:
         (folder / name).unlink()
 
 
-def store_installation(folder: Path, run_jobs: Callable[[Muster], list[str]], *options: str) -> None:
+def store_installation(
+    folder: Path, run_jobs: Callable[[Muster], list[str]], *options: str, has_npu: bool = False
+) -> None:
     """Run jobs on a new service, and store its databases with the files of the jobs that `run_jobs` returns."""
-    with public_folder() as place:
+    with public_folder() as place, emulate_npu(place) if has_npu else nullcontext():
         python, code = create_environment(place)
         home = place / "home"
         names = {str(code): "/opt/muster", str(home): "/srv/muster", str(place): "/srv"}
@@ -227,7 +253,7 @@ def store_installation(folder: Path, run_jobs: Callable[[Muster], list[str]], *o
 def main() -> None:
     """Run the command line."""
     store_installation(KEPT / sys.argv[1], live)
-    store_installation(KEPT / sys.argv[1] / "paused", pause_jobs)
+    store_installation(KEPT / sys.argv[1] / "paused", pause_jobs, has_npu=True)
     store_installation(KEPT / sys.argv[1] / "isolated", pause_team_jobs, "--isolation", "teams")
 
 

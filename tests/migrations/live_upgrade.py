@@ -107,6 +107,7 @@ def main() -> None:
     home = folder / "home"
     # The old controller must keep its files if it outlives the node's.
     node = shutil.copytree(old, folder / "node") if parts[0] == "node" else old
+    knows_releases = (old / "workers/common/release.py").exists()  # from 0.5.0 on
     program = LENGTH | {"params": held(folder), "checkpoint": {"every_steps": CHECKPOINT_STEPS}}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
@@ -132,7 +133,7 @@ def main() -> None:
                 eventually(client.is_ready, 60)
                 wait_step(muster, job, step + CHECKPOINT_STEPS + 1)
             if len(list_pids(client, job)) == 2 and not list_events(client, job, "JOIN_FAILED"):
-                lose_rank(muster, job, is_replaced=part != "node" or part != parts[0])
+                lose_rank(muster, job, is_replaced=knows_releases or part != "node" or part != parts[0])
             else:  # the old controller has rejected the replacement
                 eventually(lambda: list_events(client, job, "UPGRADED"), 180)
                 wait_ranks(muster, job, 2)

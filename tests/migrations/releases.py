@@ -6,9 +6,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from api.client import Client
 from service.settings import ROOT
+from tests.cann.node import create_node
 from tests.repeats import INSTALLATIONS
 from tests.service_fixture import Json, Muster
 
@@ -16,8 +18,9 @@ PYTHON = Path(sys.executable)
 RELEASE_0_2 = "bac0e278"
 RELEASE_0_3 = "3af83c1d"
 """It reports its version as 0.2.0."""
-LATEST = "7d753934"
-"""Release 0.4.0."""
+RELEASE_0_4 = "7d753934"
+LATEST = "8a857128"
+"""Release 0.5.0."""
 OWN_SERVICE = INSTALLATIONS
 """Marks a case that needs a further service, for the data of an earlier release."""
 PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
@@ -44,6 +47,13 @@ def extract_release(commit: str, folder: Path) -> Path:
 def build_environment(tree: Path, home: Path) -> dict[str, str]:
     """Return the environment of a process that runs a tree's code for a home folder."""
     return os.environ | {"PYTHONPATH": str(tree), "MUSTER_HOME": str(home)}
+
+
+@contextmanager
+def emulate_npu(folder: Path) -> Iterator[None]:
+    """Give an NPU to the services that start in the block. This tree's emulator is the hardware of every release."""
+    with patch.dict(os.environ, create_node(folder, 1, tracing=False).variables):
+        yield
 
 
 def run_cli(tree: Path, home: Path, *words: str, python: Path = PYTHON) -> None:

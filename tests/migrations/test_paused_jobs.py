@@ -7,19 +7,22 @@ has their results.
 import sqlite3
 import zipfile
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from service.settings import ROOT, load_settings
 from tests.e2e.jobs import lived
 from tests.e2e.pacing import remove_pacing
 from tests.isolation.installation import create_environment, needs_root, public_folder
+from tests.migrations.finetunes import NPU_JOB
 from tests.migrations.keep import KEPT, TEAM
-from tests.migrations.kept import bring
+from tests.migrations.kept import bring, extract_storage
+from tests.migrations.live_upgrade import list_events
 from tests.migrations.recorded import find_recorded, record
 from tests.migrations.releases import (
     LATEST,
@@ -27,21 +30,33 @@ from tests.migrations.releases import (
     PYTHON,
     RELEASE_0_2,
     RELEASE_0_3,
+    RELEASE_0_4,
+    emulate_npu,
     extract_release,
     run_service,
     select_pinned,
 )
 from tests.service_fixture import Json, Muster
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.index import read_specs
+from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.loading import load_newest
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.isolation.sandbox import list_sandboxes
 
 pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
-USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
+USUAL = ("graph", "blocks", "eager", "one-bit", "script")
+FINETUNES = ("lora", "grpo", "deepseek", NPU_JOB)
+"""They run the recipe in their stored bundles, on this tree's operators, sampler and built-in rewards."""
+OLDER = (RELEASE_0_4, RELEASE_0_3)
+"""The releases before the latest that have a stored sweep and an isolated installation."""
 TEAM_JOBS = ("program", "script")
 SWEEP = "sweep"
 """Stands for the stored sweep among the names of jobs. Its result is that of the winner."""
-UPGRADED = {(RELEASE_0_3, "rollback"), (LATEST, "rollback")}
+UPGRADED = {(RELEASE_0_3, "rollback"), (RELEASE_0_4, "rollback")}
 """The jobs that take no ranks of this tree beside those of their release. All others keep their numeric probes."""
+UNREPORTED = (RELEASE_0_4, RELEASE_0_3, RELEASE_0_2)
+"""Their jobs have not recorded a release, so no event reports its change."""
 CPUS = 4
 UNKNOWN_MACHINE = ("{}", "{}", "")
 Machines = dict[str, list[str]]
@@ -56,6 +71,8 @@ class Outcome:
     release: str
     jobs: dict[str, Json]
     released: dict[str, Json]
+    home: Path
+    """That of this tree's service, which has stopped."""
 
 
 def read_machines(home: Path) -> Machines:
@@ -99,10 +116,16 @@ def resume_sweep(muster: Muster) -> Json:
 
 
 def wait_for_job(muster: Muster, job: str) -> Json:
-    """Return a job once it has ended, with its events, its losses, its machine and the generations that trained."""
+    """Return a job once it has ended, with its events, its metrics, its machine and the generations that trained."""
     ended = muster.client.wait(job, 900)
-    losses = [[point["step"], point["value"]] for point in muster.client.rows(job, "metrics", name="loss")]
-    history = {"generations": lived(muster, job), "kinds": muster.kinds(job), "losses": losses}
+
+    def read_metric(name: str) -> list:
+        return [[point["step"], point["value"]] for point in muster.client.rows(job, "metrics", name=name)]
+
+    history = {"generations": lived(muster, job), "kinds": muster.kinds(job), "losses": read_metric("loss")}
+    history["upgrades"] = [row["text_parts"]["kind"] for row in list_events(muster.client, job, "UPGRADED")]
+    if rewards := [name for name in ended["metrics"] if name.startswith("rewards/")]:
+        history["rewards"] = {name: read_metric(name) for name in (*rewards, "frac_reward_zero_std")}
     return {**ended, **history, "machines": {job: read_machines(muster.home)[job]}}
 
 
@@ -110,7 +133,7 @@ def summarize(job: Json) -> Json:
     """Return what later releases must reproduce of a job, and what they must accept about its machine."""
     check_succeeded(job)
     result = select_pinned(job["result"]) | {"best": job["result"].get("best")}
-    return {"result": result} | {name: job[name] for name in ("losses", "trials", "machines") if name in job}
+    return {"result": result} | {name: job[name] for name in ("losses", "rewards", "trials", "machines") if name in job}
 
 
 @dataclass(frozen=True)
@@ -131,7 +154,8 @@ class StoredInstallation:
         """Resume jobs in this tree. The ranks of the `compared` ones must match the release's numeric probes."""
         released = self._resume_in_release(compared)
         machines = {job: columns for each in released.values() for job, columns in each["machines"].items()}
-        return Outcome(self.release, self._serve(self.tree, "current", {*names, *compared}, machines), released)
+        jobs = self._serve(self.tree, "current", {*names, *compared}, machines)
+        return Outcome(self.release, jobs, released, self.folder / "current")
 
     def _resume_in_release(self, names: Collection[str]) -> dict[str, Json]:
         release = self.release
@@ -146,7 +170,8 @@ class StoredInstallation:
         install(self.stored, self.folder / home, machines)
         is_isolated = self.stored.name == "isolated"
         options = ("--local", str(self.folder)) if is_isolated else ()  # the teams' folders outlive the service
-        with run_service(tree, self.folder / home, CPUS, *options, python=self.python) as muster:
+        devices = emulate_npu(self.folder / f"{home}-node") if NPU_JOB in names else nullcontext()
+        with devices, run_service(tree, self.folder / home, CPUS, *options, python=self.python) as muster:
             return self.resume(muster, names)
 
 
@@ -210,9 +235,12 @@ def check_resumed(job: Json) -> None:
 def check_same_end(outcome: Outcome, name: str) -> None:
     check_resumed(outcome.jobs[name])
     current = summarize(outcome.jobs[name])
+    assert current.get("rewards") == outcome.released[name].get("rewards")
     assert current["result"] == outcome.released[name]["result"]
     assert current["losses"] == outcome.released[name]["losses"]
-    assert ("UPGRADED" in outcome.jobs[name]["kinds"]) == ((outcome.release, name) in UPGRADED)
+    upgrades = outcome.jobs[name]["upgrades"]
+    assert upgrades.count("release_changed") == (0 if outcome.release in UNREPORTED else 1)
+    assert any(code != "release_changed" for code in upgrades) == ((outcome.release, name) in UPGRADED)
 
 
 def list_cases(release: str, names: Collection[str], *marks) -> list:
@@ -222,25 +250,60 @@ def list_cases(release: str, names: Collection[str], *marks) -> list:
 
 def list_installations(names: Collection[str]) -> list:
     """Return a case with all named jobs for each release that has them. CI resumes one such set of the latest."""
-    marks = {LATEST: pytest.mark.sample(1, group="stored installations"), RELEASE_0_3: OWN_SERVICE}
+    marks = {LATEST: pytest.mark.sample(1, group="stored installations")} | dict.fromkeys(OLDER, OWN_SERVICE)
     return [pytest.param(release, names, id=release, marks=mark) for release, mark in marks.items()]
 
 
 def list_recent_cases(name: str) -> list:
-    return [*list_cases(LATEST, [name], OWN_SERVICE), *list_cases(RELEASE_0_3, [name], OWN_SERVICE)]
+    return [case for release in (LATEST, *OLDER) for case in list_cases(release, [name], OWN_SERVICE)]
 
 
 @pytest.mark.parametrize(
     ("release", "compared"),
     [
-        *list_cases(LATEST, ["zero3", "pretrain"]),
+        *list_cases(LATEST, ["zero3", "pretrain", *FINETUNES]),
         *list_cases(LATEST, [*USUAL, "branch", "rollback", "audit"], pytest.mark.sample(1)),
-        *list_cases(RELEASE_0_3, [*USUAL, "rollback", "audit"], OWN_SERVICE),
-        *list_cases(RELEASE_0_2, USUAL, OWN_SERVICE),
+        *list_cases(RELEASE_0_4, [*USUAL, "lora", "rollback", "audit", "zero3", "pretrain", "branch"], OWN_SERVICE),
+        *list_cases(RELEASE_0_3, [*USUAL, "lora", "rollback", "audit"], OWN_SERVICE),
+        *list_cases(RELEASE_0_2, [*USUAL, "lora"], OWN_SERVICE),
     ],
 )
 def test_paused_job_ends_as_in_the_release(release, compared, paused):
     check_same_end(paused(release), *compared)
+
+
+def allocate_trained(checkpoint: Checkpoint) -> dict[str, np.ndarray]:
+    specs = read_specs(checkpoint)
+    return {
+        name: np.empty(spec.shape, spec.dtype) for name, spec in specs.items() if f"optimizer/exp_avg.{name}" in specs
+    }
+
+
+def load_trained_weights(home: Path, job: str) -> dict[str, np.ndarray]:
+    storage = FolderStorage(home / "storage")
+    return load_newest(storage, job, below=read_lineage(storage, job)[-1].number + 1, select=allocate_trained).tensors
+
+
+@pytest.mark.parametrize(("release", "resumed"), [pytest.param(LATEST, FINETUNES, id=LATEST)])
+def test_finetunes_change_their_weights_after_the_pause(release, resumed, paused, tmp_path):
+    """Otherwise equal hashes would show nothing about this tree's computation."""
+    outcome = paused(release)
+    extract_storage(KEPT / release / "paused", tmp_path)
+    for name in resumed:
+        before, after = (load_trained_weights(home, outcome.jobs[name]["id"]) for home in (tmp_path, outcome.home))
+        assert before
+        assert [key for key in before if np.array_equal(before[key], after[key])] == [], name
+
+
+@pytest.mark.parametrize(("release", "resumed"), list_cases(LATEST, ["grpo"]))
+def test_grpo_has_advantages_after_the_pause(release, resumed, paused):
+    """Momentum and the KL term would change the weights even without them."""
+    job = paused(release).jobs["grpo"]
+    paused_step = job["generations"][0]["ended_step"]
+    later = {name: [value for step, value in points if step > paused_step] for name, points in job["rewards"].items()}
+    assert max(later["frac_reward_zero_std"]) < 1
+    assert 0 < max(later["rewards/exact"]) < 1
+    assert max(later["rewards/vowels"]) > 0
 
 
 @pytest.mark.parametrize(("release", "compared"), list_recent_cases("new-script"))
@@ -294,7 +357,7 @@ def test_isolated_installation_stays_isolated(release, resumed, isolated):
 @needs_root
 @OWN_SERVICE
 @pytest.mark.parametrize(
-    ("release", "compared"), [pytest.param(release, TEAM_JOBS, id=release) for release in (LATEST, RELEASE_0_3)]
+    ("release", "compared"), [pytest.param(release, TEAM_JOBS, id=release) for release in (LATEST, *OLDER)]
 )
 def test_isolated_jobs_end_as_in_the_release(release, compared, isolated):
     for name in compared:

@@ -84,14 +84,11 @@ def train_current(tmp_path_factory):
 
 @pytest.fixture
 def check_same_end(request, train_current):
-    """A function that trains a program in this tree, and compares its result with the release's.
+    """A function that trains a program in this tree, and compares its result with the release's."""
 
-    `new_params` are options that the release lacks, with the values that select its behavior.
-    """
-
-    def check(code: Path, changes: dict, **new_params) -> None:
+    def check(code: Path, changes: dict) -> None:
         name = request.node.name
-        current = train_current(code, changes | ({"params": changes["params"] | new_params} if new_params else {}))
+        current = train_current(code, changes)
         if current != find_recorded(LATEST, name):  # also after an edit of the program or its data
             released = request.getfixturevalue("train_released")(code, changes)
             record(LATEST, name, released)
@@ -132,10 +129,13 @@ def test_current_recipe_ends_as_the_released_one(check_same_end, tmp_path):
     check_same_end(RECIPE.relative_to(ROOT), configure_recipe(tmp_path, pack=True, validation=0, length=256))
 
 
-def test_current_recipe_pretrains_as_the_released_one(check_same_end, tmp_path):
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("is_depth_scaled", [True, False], ids=["depth-scaled", "unscaled"])
+def test_current_recipe_pretrains_as_the_released_one(is_depth_scaled, check_same_end, tmp_path):
     """The run has random initial weights, a change of the mixture, a second epoch of a source and a cooldown."""
     params = {"objective": "pretrain", "config": NEW_MODEL, "length": 8, "validation_samples": 2}
     params |= {"sources": write_sources(tmp_path), "weights": {"letters": 3, "digits": 1}}
     params |= {"phases": {"4": {"letters": 1}}, "schedule": "wsd", "warmup": 2, "cooldown": 3}
+    params["depth_scaled_init"] = is_depth_scaled
     changes = {"params": params, "epochs": None, "steps": 10, "shards": 2, "shard_batch": 2}
-    check_same_end(RECIPE.relative_to(ROOT), changes, depth_scaled_init=False)
+    check_same_end(RECIPE.relative_to(ROOT), changes)
