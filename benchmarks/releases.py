@@ -28,9 +28,9 @@ from benchmarks.repeats import alternate
 from benchmarks.report import Report, median, options
 from benchmarks.service import GPT, MLP, THIS_TREE, Json, Service, running_releases
 from service.settings import ROOT
-from tests.migrations.releases import LATEST, RELEASE_0_3
+from tests.migrations.releases import LATEST, RELEASE_0_4
 
-RELEASES = {"0.4.0": LATEST, "0.3.0": RELEASE_0_3}
+RELEASES = {"0.5.0": LATEST, "0.4.0": RELEASE_0_4}
 TIMED = ROOT / "benchmarks" / "programs" / "timed" / "timed.py"
 TURN_STEPS = 8
 FULL_FACTOR = 5
