@@ -18,7 +18,7 @@ from workers.common.storage.lineage import (
     read_summaries,
     select_valid_checkpoints,
 )
-from workers.common.storage.verifying import find_best_step, verify_files
+from workers.common.storage.verifying import find_best_step, is_damage, verify_files
 
 
 def require_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint:
@@ -69,7 +69,8 @@ def _check_files(back: Backend, job: str, summary: Checkpoint) -> Checkpoint:
     except CorruptFile as error:
         if storage.size(key(job, summary.number)) is None:
             raise Problem(503, Reason.of("export_checkpoint_deleted", step=summary.step)) from error
-        back.cleanup.checkpoints.mark(job, summary.number, is_damaged=True)
+        if is_damage(storage, error):
+            back.cleanup.checkpoints.mark(job, summary.number, is_damaged=True)
         raise _describe_loss(job, Reason.from_error(error)) from error
     return entry
 

@@ -3,36 +3,28 @@
 The ranks fall back from a checkpoint that they find damaged. A missing one may still arrive, so the job waits for it.
 """
 
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
 from service.control.state.job import Generation, Snapshot
 from service.control.state.membership import find_trained_ranks
 from service.control.state.observation import Seen
 from service.controller.stores import Stores
 from service.store.checkpoints import CheckpointRow
-from workers.common.errors import CorruptFile, StorageUnavailable
+from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import NOTHING, Reason, abridge
 from workers.common.storage.deferred import complete_copies
-from workers.common.storage.interface import Storage, StoredObject
+from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
-    Json,
     Seal,
     folder,
     give_up,
-    key,
-    read_manifest,
     read_summaries,
     retired_key,
     seal,
     select_valid_checkpoints,
 )
-from workers.common.storage.verifying import list_files
-
-ARRIVAL_SECONDS = 30
-"""A short file that was written this recently is still being copied. An older one is damaged."""
+from workers.common.storage.verifying import list_missing
 
 
 def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
@@ -75,31 +67,12 @@ def _find_missing(
     for row in sorted(rows, key=lambda row: (row.step, row.number), reverse=True):
         if pinned is not None and row.step not in pinned:
             continue
-        missing, is_complete = _check_files(storage, job, row.number, stored.get(row.number))
+        missing, is_complete = list_missing(storage, job, row.number)
         if missing and storage.size(retired_key(job, row.number)) is None:
             yield row.step, missing
-        elif is_complete and not row.is_damaged:
+        elif is_complete and row.number in stored and not row.is_damaged:
             pins = {pin.step for pin in stored[row.number].pins} if pinned is None else pinned
             pinned = pins - {row.step}
-
-
-def _check_files(storage: Storage, job: str, number: int, summary: Checkpoint | None) -> tuple[list[str], bool]:
-    """Return the keys that a checkpoint lacks, and whether all of its files have the right size."""
-    if summary is not None:
-        with suppress(CorruptFile):
-            pieces = read_manifest(storage, job, summary).manifest["pieces"]
-            listed = list_files(storage, pieces)
-            sizes = {item.key: item.size for item in listed.values()}
-            wrong = [piece for piece in pieces if sizes.get(piece["key"]) != piece["size"]]
-            return [piece["key"] for piece in wrong if _may_arrive(storage, piece, listed.get(piece["key"]))], not wrong
-    manifest = key(job, number)
-    return [manifest] if storage.size(manifest) is None else [], False
-
-
-def _may_arrive(storage: Storage, piece: Json, listed: StoredObject | None) -> bool:
-    if listed is None:  # a shared folder's listing may be outdated
-        return storage.is_remote or storage.size(piece["key"]) is None
-    return listed.size < piece["size"] and abs(time.time() - listed.modified) < ARRIVAL_SECONDS
 
 
 def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:

@@ -114,7 +114,8 @@ def select_surplus(
 ) -> list[CheckpointRow]:
     """Return the checkpoints that `keep` good ones follow, including those whose deletion was interrupted."""
     policy = snapshot.job.spec.checkpoint
-    good = [row.number for row in rows if row.number in stored and not (row.is_deleted or row.is_damaged)]
+    unmarked = (row.number for row in rows if not (row.is_deleted or row.is_damaged))
+    good = [number for number in unmarked if number in stored and number <= survivor.number]
     if len(good) < policy.keep:
         return []
     remaining = (row for row in rows if row.number in stored or not row.is_deleted)

@@ -120,5 +120,5 @@ class Installation(Databases):
         self.now += timedelta(days=days)
         with writing(self.engine) as connection:
             connection.execute(sa.update(housekeeping).values(last_run=self.now - MAX_INTERVAL))
-        purge_deleted_jobs(self.back)
         clean_up(self.back)
+        purge_deleted_jobs(self.back)

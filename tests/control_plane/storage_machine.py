@@ -16,6 +16,7 @@ from random import Random
 from service.control.lifecycle.retention import Rule
 from service.control.state.job import OVER
 from service.errors import Conflict, StorageMismatch
+from service.housekeeping.tasks import purge_deleted_jobs
 from service.install.database_migration import prepare_switch
 from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_migration import migrate_storage
@@ -70,6 +71,8 @@ class Machine:
         """The content of the files that have vanished, by key."""
         self.newest = {}
         """By job: the step of the newest intact checkpoint, including the files that are away."""
+        self.given_up = set()
+        """The jobs with files that are gone for good. A restore can bring back the rows of those files."""
         self.starts = set()
         self.backups = []
         self.log = []
@@ -195,6 +198,7 @@ class Machine:
 
     def give_up(self, job):
         self.newest.pop(job, None)
+        self.given_up.add(job)
         self.away = {key: data for key, data in self.away.items() if not key.startswith(f"jobs/{job}/")}
 
     def damage(self):
@@ -230,6 +234,7 @@ class Machine:
 
     def forget_missing(self):
         if self.is_local:
+            self.given_up.update(key.split("/")[1] for key in self.away)
             self.away = {}
             self.accept_losses()
             with self.stopped():
@@ -306,16 +311,17 @@ class Machine:
             self.pause(jobs, False)
 
     def finish(self):
-        def is_done():
+        def may_wait(job):
             # A branch cannot redo its first checkpoint, so it waits until it is cancelled.
-            jobs = (job for job in self.service.read_jobs().values() if job.phase not in OVER)
-            return all(job.spec.get("start_from") and job.id not in self.newest for job in jobs)
+            lacks_source = job.spec.get("start_from") and job.id not in self.newest
+            return job.phase == "WAITING" and (lacks_source or job.id in self.given_up)
 
-        self.service.advance_until(is_done)
+        service = self.service
+        service.advance_until(lambda: all(job.phase in OVER or may_wait(job) for job in service.read_jobs().values()))
 
 
 def delete_everything(service):
     for job, row in service.read_jobs().items():
         if row.phase in OVER:
             service.back.cleanup.delete_job(job, service.now)
-    service.clean_up()
+    purge_deleted_jobs(service.back)

@@ -181,12 +181,12 @@ def test_a_folder_that_vanishes_during_training_returns_without_overwriting_a_ch
 
 def test_a_damaged_checkpoint_is_marked_and_does_not_count_toward_keep(service):
     newest = train_and_pause(service, keep=3)
-    _, second, _ = before = list_stored(service)
+    before = list_stored(service)
     flip_last_bit(service.storage, get_shard(newest))
     service.advance_until(lambda: list_stored(service) != before)
     service.reconciler.run_once(frozenset(["job"]))
     assert list_damaged(service) == [newest.step]
-    assert list_stored(service) == [*before, second + 2]
+    assert list_stored(service) == [*before, before[1] + 2]
     service.advance(12)
     assert newest.step not in list_stored(service)
 
@@ -234,16 +234,18 @@ def test_pruning_keeps_the_latest_intact_checkpoint_and_marks_the_damaged_one(se
     assert (list_stored(service), list_damaged(service)) == ([4, 6], [6])
 
 
-def test_pruning_waits_for_a_missing_manifest_and_spares_its_shards(service):
-    bring_back = take_away(service, lineage.key("job", finish_with_rule(service).number))
+@pytest.mark.parametrize(("loss", "during", "after"), [("manifest", [2, 4], [6]), ("shard", [4, 6], [4, 6])])
+def test_pruning_lets_a_missing_file_return(service, loss, during, after):
+    bring_back = take_away(service, LOSSES[loss](finish_with_rule(service)))
     service.clean_up(days=2)
-    assert list_stored(service) == [2, 4]
+    assert (list_stored(service), list_damaged(service)) == (during, [])
     bring_back()
     service.clean_up()
-    assert list_stored(service) == [find(service.storage, "job", None).step] == [6]
+    assert list_stored(service) == after
+    assert find(service.storage, "job", None).step == 6
 
 
-@draw_seeds()
+@draw_seeds([1, 4, 5])
 def test_no_action_loses_the_newest_intact_checkpoint(tmp_path, seed):
     Machine(tmp_path, seed).run(40)
 

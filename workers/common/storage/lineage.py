@@ -183,7 +183,8 @@ def _list_numbers(storage: Storage, job: str) -> dict[int, bool]:
     return found
 
 
-def _read_entry(storage: Storage, job: str, number: int) -> Entry | None:
+def read_entry(storage: Storage, job: str, number: int) -> Entry | None:
+    """Return a whole entry, or None if it is retired."""
     data = storage.read(key(job, number))
     if data is None:
         if storage.read(retired_key(job, number)) is not None:
@@ -203,8 +204,8 @@ def _parse_entry(job: str, number: int, data: bytes) -> Entry:
 
 
 def _read_summary(storage: Storage, job: str, number: int) -> Entry | None:
-    """Like `_read_entry`, but without `pieces`. Of a large manifest, only the beginning is read."""
-    entry = _read_beginning(storage, job, number) or _read_entry(storage, job, number)
+    """Like `read_entry`, but without `pieces`. Of a large manifest, only the beginning is read."""
+    entry = _read_beginning(storage, job, number) or read_entry(storage, job, number)
     if not isinstance(entry, Checkpoint):
         return entry
     return replace(entry, manifest={name: value for name, value in entry.manifest.items() if name != "pieces"})
@@ -248,7 +249,7 @@ def _is_own_checkpoint(entry: Entry | None, job: str) -> bool:
 
 def read_manifest(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
     """Return the checkpoint of a summary with its `pieces`. Raise CorruptFile if it is damaged or has been deleted."""
-    entry = _read_entry(storage, job, summary.number)
+    entry = read_entry(storage, job, summary.number)
     if isinstance(entry, Checkpoint):
         return entry
     unreadable = Reason.of("manifest_unreadable", key=key(job, summary.number))
@@ -262,7 +263,7 @@ def read_summaries(storage: Storage, job: str, below: int | None = None) -> list
 
 def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
     """Like `read_summaries`, but with whole manifests."""
-    return list(_newest_first(storage, job, _list_numbers(storage, job), below, _read_entry))[::-1]
+    return list(_newest_first(storage, job, _list_numbers(storage, job), below, read_entry))[::-1]
 
 
 def _newest_first(

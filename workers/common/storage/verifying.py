@@ -18,6 +18,7 @@ from workers.common.storage.lineage import (
     Json,
     key,
     lineage_folder,
+    read_entry,
     read_manifest,
     read_summaries,
     select_valid_checkpoints,
@@ -27,6 +28,8 @@ Report = Callable[[int, bool], None]
 """Called with the number of each checkpoint that was checked, and whether it is damaged."""
 FRESH_SECONDS = 3600
 """How long after a checkpoint's publication its writers' verification counts as proof for `checkpoint.keep`."""
+ARRIVAL_SECONDS = 30
+"""A short file that was written this recently is still being copied. An older one is damaged."""
 
 
 def verify_size(storage: Storage, piece: Json) -> None:
@@ -68,7 +71,7 @@ def reporting_damage(storage: Storage, checkpoint: Checkpoint, piece: Json) -> I
         raise damage from error
 
 
-def list_files(storage: Storage, pieces: Iterable[Json]) -> dict[str, StoredObject]:
+def _list_files(storage: Storage, pieces: Iterable[Json]) -> dict[str, StoredObject]:
     """Return the content of these files' folders by key. A listing takes one request per thousand files."""
     folders = {piece["key"].rpartition("/")[0] for piece in pieces}
     return {item.key: item for folder in folders for item in storage.scan(folder)}
@@ -79,13 +82,37 @@ def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[
     pieces = checkpoint.manifest["pieces"]
     unread = (piece for piece in pieces if not must_read(piece))
     # The listing may be outdated, so a file that it lacks is looked up.
-    listed = {name: item.size for name, item in list_files(storage, unread).items()}
+    listed = {name: item.size for name, item in _list_files(storage, unread).items()}
     for piece in pieces:
         with reporting_damage(storage, checkpoint, piece):
             if must_read(piece):
                 verify_piece(storage, piece)
             elif listed.get(piece["key"]) != piece["size"]:
                 verify_size(storage, piece)
+
+
+def list_missing(storage: Storage, job: str, number: int) -> tuple[list[str], bool]:
+    """Return the keys of a checkpoint that may still arrive, and whether all of its files have the right size."""
+    entry = read_entry(storage, job, number)
+    if not isinstance(entry, Checkpoint):
+        manifest = key(job, number)
+        return [manifest] if storage.size(manifest) is None else [], False
+    listed = _list_files(storage, entry.manifest["pieces"])
+    sizes = {name: item.size for name, item in listed.items()}
+    wrong = [piece for piece in entry.manifest["pieces"] if sizes.get(piece["key"]) != piece["size"]]
+    return [piece["key"] for piece in wrong if _may_arrive(storage, piece, listed.get(piece["key"]))], not wrong
+
+
+def _may_arrive(storage: Storage, piece: Json, listed: StoredObject | None) -> bool:
+    if listed is None:  # a shared folder's listing may be outdated
+        return storage.is_remote or storage.size(piece["key"]) is None
+    is_short = listed.size < piece["size"]
+    return is_short and not storage.is_remote and abs(time.time() - listed.modified) < ARRIVAL_SECONDS
+
+
+def is_damage(storage: Storage, error: CorruptFile) -> bool:
+    """Return whether a verification has failed on a file that exists. A missing one may return."""
+    return bool(error.key) and storage.size(error.key) is not None
 
 
 def _is_unverified(piece: Json) -> bool:
@@ -167,8 +194,9 @@ def _verify(
     try:
         checkpoint = read_manifest(storage, job, summary)
         verify_files(storage, checkpoint, must_read)
-    except CorruptFile:
-        report(summary.number, True)
+    except CorruptFile as error:
+        if is_damage(storage, error):
+            report(summary.number, True)
         return None
     if all(map(must_read, checkpoint.manifest["pieces"])):  # sizes alone refute no earlier finding
         report(summary.number, False)
