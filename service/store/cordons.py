@@ -118,7 +118,7 @@ def _load_losses(connection: Connection, is_wanted: sa.ColumnElement[bool], now:
     is_drill_target = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
     has_no_drill = t.hosts.c.job.not_in(sa.select(t.drills.c.job))
     is_real = has_no_drill | ((t.hosts.c.fault == MISCOMPUTES) & ~is_drill_target)
-    keys = t.hosts.c["job", "node", "fault"]
+    keys = t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault
     wanted = sa.select(*keys, sa.func.max(t.hosts.c.lost_at)).where(is_wanted, t.hosts.c.fault != "", is_real)
     losses = defaultdict(list)
     for job, node, fault, lost_at in connection.execute(wanted.group_by(*keys)):
