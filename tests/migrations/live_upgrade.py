@@ -132,7 +132,8 @@ def main() -> None:
                 services.enter_context(served(ROOT, home))
                 eventually(client.is_ready, 60)
                 wait_step(muster, job, step + CHECKPOINT_STEPS + 1)
-            if len(list_pids(client, job)) == 2 and not list_events(client, job, "JOIN_FAILED"):
+            is_stuck = not knows_releases and list_events(client, job, "JOIN_FAILED")
+            if len(list_pids(client, job)) == 2 and not is_stuck:
                 lose_rank(muster, job, is_replaced=knows_releases or part != "node" or part != parts[0])
             else:  # the old controller has rejected the replacement
                 eventually(lambda: list_events(client, job, "UPGRADED"), 180)
