@@ -15,7 +15,7 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import IntegrityError
 
 from service.control.health.drill import Strike
-from service.control.health.nodes import find_failing_nodes
+from service.control.health.witnesses import group_crashes
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Node
@@ -527,11 +527,11 @@ def test_failing_node_is_reported_until_it_is_uncordoned(bench: Bench) -> None:
         before = bench.submit(name)
         lost = replace(host(1), fault="RANK_CRASH", lost_at=at(1))
         bench.commit(before, before.snapshot.job, live(), (lost, host(2, node="b")))
-    assert list(find_failing_nodes(cordons.list_host_outcomes(at(2)))) == ["a"]
-    assert cordons.list_host_outcomes(at(4000)) == (), "an hour later nobody remembers"
+    assert list(group_crashes(cordons.list_witnesses(at(2)).values())) == ["a"]
+    assert cordons.list_witnesses(at(4000)) == {}, "an hour later nobody remembers"
     cordons.close("a", "", at(3))
     cordons.open("a", at(4))
-    assert find_failing_nodes(cordons.list_host_outcomes(at(5))) == {}
+    assert group_crashes(cordons.list_witnesses(at(5)).values()) == {}
 
 
 def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):
