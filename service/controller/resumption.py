@@ -11,7 +11,7 @@ from service.control.state.observation import Seen
 from service.controller.stores import Stores
 from service.store.checkpoints import CheckpointRow
 from workers.common.errors import StorageUnavailable
-from workers.common.messages.reason import NOTHING, Reason, abridge
+from workers.common.messages.reason import NOTHING, Reason, abridge, kinds_in
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
@@ -24,7 +24,7 @@ from workers.common.storage.lineage import (
     seal,
     select_valid_checkpoints,
 )
-from workers.common.storage.verifying import list_missing
+from workers.common.storage.verifying import FileCheck, check_files
 
 
 def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
@@ -43,7 +43,7 @@ def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
     known = {number: CheckpointRow(number, entry.step, False, False) for number, entry in stored.items()}
     known |= {row.number: row for row in rows}
     wanted = [row for row in known.values() if not row.is_deleted and row.number not in voided]
-    if missing := dict(_find_missing(storage, job.id, wanted, stored)):
+    if missing := _select_awaited([*_check_needed(storage, job.id, wanted, stored)], is_waiting=job.lacks_files):
         steps = abridge([str(step) for step in missing])
         files = abridge([*dict.fromkeys(name for names in missing.values() for name in names)], limit=3)
         return Reason.of("checkpoints_missing", steps=steps, storage=stores.storage_name, files=files)
@@ -59,20 +59,34 @@ def _has_trained(snapshot: Snapshot) -> bool:
     return snapshot.job.step > 0 or (snapshot.generation is not None and snapshot.generation.live_at is not None)
 
 
-def _find_missing(
+def _check_needed(
     storage: Storage, job: str, rows: Sequence[CheckpointRow], stored: dict[int, Checkpoint]
-) -> Iterator[tuple[int, list[str]]]:
-    """Yield the step and the missing keys of each checkpoint down to the newest complete one, and of its pins."""
+) -> Iterator[tuple[CheckpointRow, FileCheck]]:
+    """Check the files of each checkpoint down to the newest good one, and of those that it pins."""
     pinned: set[int] | None = None
     for row in sorted(rows, key=lambda row: (row.step, row.number), reverse=True):
         if pinned is not None and row.step not in pinned:
             continue
-        missing, is_complete = list_missing(storage, job, row.number)
-        if missing and storage.size(retired_key(job, row.number)) is None:
-            yield row.step, missing
-        elif is_complete and row.number in stored and not row.is_damaged:
+        files = check_files(storage, job, row.number)
+        if files.is_complete or storage.size(retired_key(job, row.number)) is None:
+            yield row, files
+        if files.is_complete and row.number in stored and not row.is_damaged:
             pins = {pin.step for pin in stored[row.number].pins} if pinned is None else pinned
             pinned = pins - {row.step}
+
+
+def _select_awaited(checks: Sequence[tuple[CheckpointRow, FileCheck]], *, is_waiting: bool) -> dict[int, list[str]]:
+    """Return the keys to wait for, by step.
+
+    A short file is damage, unless files are being copied back or the job would fail without it.
+    """
+    has_fallback = any(files.is_complete for _, files in checks)
+    awaited = {}
+    for row, files in checks:
+        may_grow = not has_fallback or (is_waiting and not row.is_damaged)
+        if keys := files.missing + (files.short if may_grow else []):
+            awaited[row.step] = keys
+    return awaited
 
 
 def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
@@ -87,9 +101,10 @@ def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *,
 
 def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dict[int, bool]:
     """Map the checkpoints that a restarted job's ranks have tried to whether they fell back from it."""
-    if started.seal is None or started.from_step is None:
+    have_all_failed = "refused_checkpoints" in kinds_in(started.cause)
+    if started.seal is None or (started.from_step is None and not have_all_failed):
         return {}
     reports = find_trained_ranks(started, seen)
-    restored = max((report.restored.lineage for report in reports if report.restored), default=started.seal)
+    restored = max((report.restored.lineage for report in reports if report.restored), default=0)
     numbers = (row.number for row in stores.checkpoints.load(job) if not row.is_deleted)
     return {number: number != restored for number in numbers if restored <= number < started.seal}

@@ -33,6 +33,7 @@ from workers.common.storage.lineage import (
 )
 from workers.common.storage.threads import map_ahead
 from workers.common.storage.uploads import data_key
+from workers.common.storage.verifying import check_files
 
 CONCURRENT_JOBS = 16
 MAX_NAMES = 10
@@ -62,6 +63,8 @@ class StorageComparison:
     missing_checkpoints: Mapping[str, Sequence[int]]
     """Checkpoint numbers by job."""
     missing_folders: Sequence[str]
+    missing_sources: Sequence[str]
+    """The unfinished jobs that lack their copy of the checkpoint of `start_from`."""
     missing_inputs: Sequence[str]
     """The jobs whose bundle or uploaded data is missing."""
     orphaned_jobs: Sequence[str]
@@ -86,6 +89,11 @@ class StorageComparison:
                 "succeeded jobs without files",
                 [jobs[job].label for job in self.missing_folders],
                 f"{copy}, or run `muster delete JOB`",
+            ),
+            NameListing(
+                "jobs without the checkpoint of their start_from",
+                [jobs[job].label for job in self.missing_sources],
+                f"{copy}, or run `muster cancel JOB`",
             ),
             NameListing(
                 "jobs without their code bundle or uploaded data",
@@ -128,11 +136,13 @@ def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math
         for job, numbers in zip(jobs, results, strict=False)
         if job.id in after.jobs and (lost := sorted(numbers & after.jobs[job.id].checkpoints.keys()))
     }
+    without_folder = [job for job in stable if is_listed and job.id not in folders]
     unused = inputs.difference(*map(_list_inputs, after.jobs.values())) if after.is_held else ()
     return StorageComparison(
         after,
         missing,
-        [job.id for job in stable if is_listed and job.phase is Phase.SUCCEEDED and job.id not in folders],
+        [job.id for job in without_folder if job.phase is Phase.SUCCEEDED],
+        [job.id for job in without_folder if job.is_branch and not job.phase.is_terminal],
         [job.id for job in stable if not inputs.issuperset(_list_inputs(job))],
         sorted(folders.difference(before.jobs, after.jobs, after.deleted)),
         sorted(key for key in unused if DIGEST.search(key)),
@@ -171,15 +181,26 @@ def _find_missing_checkpoints(storage: Storage, job: JobFiles) -> set[int]:
 
 def catch_up(store: ReferenceStore, storage: Storage, now: datetime) -> None:
     """Record what has happened in the storage since the backup: generations, and saved or deleted checkpoints."""
-    jobs = [job for job in store.load().jobs.values() if job.checkpoints or not job.phase.is_terminal]
+    jobs = store.load().jobs.values()
+    for job, returned in zip(jobs, map_ahead(partial(_list_returned, storage), jobs, CONCURRENT_JOBS), strict=True):
+        if returned:
+            store.set_deleted(job.id, returned, is_deleted=False)
     for job, retired in zip(jobs, map_ahead(partial(_list_retired, storage), jobs, CONCURRENT_JOBS), strict=True):
         if retired:
-            store.forget_checkpoints(job.id, retired)
+            store.set_deleted(job.id, retired)
         if not job.phase.is_terminal and (entries := read_summaries(storage, job.id)):
             checkpoints = [item for item in select_valid_checkpoints(entries) if isinstance(item, Checkpoint)]
             store.add_checkpoints(job.id, checkpoints, now)
             newest = max((item.generation for item in entries if not isinstance(item, Broken)), default=0)
             store.skip_generations(job.id, newest, now)
+
+
+def _list_returned(storage: Storage, job: JobFiles) -> list[int]:
+    """Return the complete checkpoints that the rows lack, such as those that came back after `--forget-missing`."""
+    entries = select_valid_checkpoints(read_summaries(storage, job.id))
+    unlisted = (entry.number for entry in entries if entry.number not in job.checkpoints)
+    unretired = (number for number in unlisted if storage.size(retired_key(job.id, number)) is None)
+    return [number for number in unretired if check_files(storage, job.id, number).is_complete]
 
 
 def _list_retired(storage: Storage, job: JobFiles) -> list[int]:

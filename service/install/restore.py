@@ -274,7 +274,7 @@ def reconcile(
         found = compare_files(store, storage)
         if forgets_missing and found.missing_checkpoints:
             for job, numbers in found.missing_checkpoints.items():
-                store.forget_checkpoints(job, numbers)
+                store.set_deleted(job, numbers)
             report.append(Section("Marked as deleted:", [replace(found.list_missing()[0], remedy="")]))
             found = replace(found, missing_checkpoints={})
         if deletes_orphans and found.list_orphaned():

@@ -10,10 +10,11 @@ from datetime import datetime
 import sqlalchemy as sa
 
 from service.control.state.job import GenerationState, HostState, Phase
+from service.errors import StorageMismatch
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.inputs import is_held, release_inputs
-from service.store.ownership import OwnershipStore
+from service.store.ownership import MARKER, OwnershipStore
 from service.store.repository import Repository
 from service.store.rows import columns_of
 from service.store.tables.cleanup import job_storage, tombstones
@@ -38,6 +39,7 @@ class JobFiles:
     data: Collection[str]
     checkpoints: Mapping[int, int]
     """The step of each checkpoint that was not deleted, by number."""
+    is_branch: bool
 
     @property
     def label(self) -> str:
@@ -62,20 +64,27 @@ class ReferenceStore(Repository):
         """Return all references to files."""
         jobs = t.jobs.c
         saved = t.checkpoints.c
-        wanted = sa.select(jobs.id, jobs.name, jobs.phase, jobs.spec["bundle"], jobs.spec["data"])
+        wanted = sa.select(
+            jobs.id, jobs.name, jobs.phase, *(jobs.spec[name] for name in ("bundle", "data", "start_from"))
+        )
         steps: dict[str, dict[int, int]] = {}
         with reading(self._engine) as connection:
             for row in connection.execute(sa.select(saved.job, saved.number, saved.step).where(~saved.is_deleted)):
                 steps.setdefault(row.job, {})[row.number] = row.step
             found = {
-                job: JobFiles(job, name, Phase(phase), bundle, tuple((data or {}).values()), steps.get(job, {}))
-                for job, name, phase, bundle, data in connection.execute(wanted.order_by(jobs.created.desc()))
+                job: JobFiles(
+                    job, name, Phase(phase), bundle, tuple((data or {}).values()), steps.get(job, {}), bool(start)
+                )
+                for job, name, phase, bundle, data, start in connection.execute(wanted.order_by(jobs.created.desc()))
             }
             return References(found, set(connection.scalars(sa.select(tombstones.c.job))), is_held(connection))
 
     def check_ownership(self, storage: Storage, root: str) -> None:
-        """Raise StorageMismatch if the storage belongs to another database."""
-        OwnershipStore(self._engine, storage, root).check()
+        """Raise StorageMismatch if the storage belongs to another database, or has lost its marker."""
+        found = OwnershipStore(self._engine, storage, root).check()
+        if found.marker is None and found.tie.storage == root:
+            remedy = "mount the storage, or copy it back. If it is complete, restart Muster"
+            raise StorageMismatch(f"{root} lacks {MARKER}, so it may be an empty mount point; {remedy}")
 
     def list_secrets(self) -> list[tuple[str, str, bytes]]:
         """Return the team, the name and the ciphertext of every secret."""
@@ -89,12 +98,12 @@ class ReferenceStore(Repository):
         with reading(self._engine) as connection:
             return sorted((row.team, row.id, row.ciphertext) for row in connection.execute(wanted))
 
-    def forget_checkpoints(self, job: str, numbers: Collection[int]) -> None:
-        """Mark checkpoints as deleted."""
+    def set_deleted(self, job: str, numbers: Collection[int], *, is_deleted: bool = True) -> None:
+        """Mark checkpoints as deleted, or as stored again."""
         saved = t.checkpoints.c
         with writing(self._engine) as connection:
             update = sa.update(t.checkpoints).where(saved.job == job, saved.number.in_(list(numbers)))
-            connection.execute(update.values(is_deleted=True))
+            connection.execute(update.values(is_deleted=is_deleted))
             connection.execute(sa.delete(job_storage).where(job_storage.c.job == job))
 
     def add_checkpoints(self, job: str, entries: Collection[Checkpoint], now: datetime) -> None:

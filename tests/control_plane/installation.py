@@ -25,6 +25,7 @@ from tests.databases import Databases
 from tests.fakes.world import FakeCluster, World
 from workers.common.errors import RestoreError
 from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.loading import load_newest
@@ -47,7 +48,7 @@ class SavingWorld(World):
             loaded = load_newest(self.storage, plan.job, plan.restore.below)
         except RestoreError as error:
             for host in group:
-                host.update_report(state="failed", failure=Failure("program", str(error), "", 0))
+                host.update_report(state="failed", failure=Failure("program", Reason.from_error(error), "", 0))
             return
         super()._restore(plan, group)
         step = loaded.step

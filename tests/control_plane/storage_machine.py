@@ -204,10 +204,12 @@ class Machine:
     def damage(self):
         """Truncate a file, or flip a bit long after its writer has verified it."""
         storage = self.service.storage
-        for _, manifest, shard in self.pick_checkpoint():
+        for job, manifest, shard in self.pick_checkpoint():
             if self.away.keys().isdisjoint((manifest, shard)):
                 key, is_flip = self.random.choice([(shard, True), (shard, True), (shard, False), (manifest, False)])
                 data = storage.read(key)
+                if not is_flip:  # a job may wait for the rest of a file
+                    self.given_up.add(job)
                 if storage.is_remote:  # an object's time cannot be set back
                     storage.replace(key, [data + b"!"])
                 else:

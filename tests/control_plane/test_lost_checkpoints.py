@@ -7,10 +7,13 @@ from contextlib import closing
 import pytest
 
 from service.control.lifecycle.retention import Rule
+from service.errors import StorageMismatch
+from service.install.reconciliation import compare_files
 from service.install.restore import reconcile
 from service.settings import Settings
 from service.store import tables as t
 from service.store.ownership import MARKER
+from service.store.references import ReferenceStore
 from tests.builders import DIGEST, NOW
 from tests.control_plane.installation import Installation
 from tests.control_plane.storage_machine import Machine
@@ -122,13 +125,48 @@ def test_a_job_does_not_wait_for_an_older_checkpoint(service):
     assert list_starts(service) == [0, newest.step]
 
 
-def test_a_short_file_is_awaited_while_it_grows_and_is_damaged_afterwards(service):
+def test_a_job_falls_back_from_a_truncated_file(service):
     newest = train_and_pause(service)
-    service.storage.replace(get_shard(newest), [b"partial"])
-    await_reason(service, "checkpoints_missing")
-    os.utime(service.storage.place(get_shard(newest)), (0, 0))
+    service.storage.replace(get_shard(newest), [b""])
     await_phase(service, "RUNNING")
     assert list_damaged(service) == [newest.step]
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+def test_a_job_waits_for_a_copy_that_has_stalled(service, has_fallback):
+    newest = train_and_pause(service, keep=3 if has_fallback else 1)
+    bring_back = take_away(service, get_shard(newest))
+    if has_fallback:
+        await_reason(service, "checkpoints_missing")
+    service.storage.put(get_shard(newest), b"partial")
+    assert get_shard(newest) in await_reason(service, "checkpoints_missing")
+    bring_back()
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, newest.step]
+
+
+def test_a_job_whose_only_checkpoint_is_damaged_fails_and_marks_it(service):
+    newest = train_and_pause(service, keep=1)
+    flip_last_bit(service.storage, get_shard(newest))
+    await_phase(service, "FAILED")
+    assert list_damaged(service) == list_stored(service) == [newest.step]
+
+
+def test_forgotten_checkpoints_are_listed_again_after_they_return(service):
+    finish_with_rule(service)
+    bring_back = take_away(service, "jobs/job")
+    reconcile(service.settings, service.now, forgets_missing=True)
+    assert service.back.queries.checkpoints("job", includes_deleted=False) == []
+    bring_back()
+    reconcile(service.settings, service.now)
+    assert [row["step"] for row in service.back.queries.checkpoints("job", includes_deleted=False)] == [2, 4, 6]
+
+
+def test_the_doctor_names_a_mount_point_into_which_ranks_have_saved(service):
+    train_and_pause(service)
+    take_away(service, MARKER)
+    with pytest.raises(StorageMismatch, match=MARKER):
+        ReferenceStore(service.engine).check_ownership(service.storage, str(service.settings.storage))
 
 
 @pytest.mark.parametrize("loss", LOSSES)
@@ -153,6 +191,7 @@ def test_a_branch_without_its_first_checkpoint_never_trains_fresh_weights(servic
         await_phase(service, "LAUNCHING", "branch")
     bring_back = take_away(service, "jobs/branch")
     await_reason(service, "job_folder_missing", "branch")
+    assert compare_files(ReferenceStore(service.engine), service.storage).missing_sources == ["branch"]
     bring_back()
     await_phase(service, "RUNNING", "branch")
     assert list_starts(service, "branch") == [start.step]

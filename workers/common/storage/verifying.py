@@ -7,12 +7,12 @@ an intact one that `supersedes` it.
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
-from workers.common.storage.interface import Storage, StoredObject
+from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
     Json,
@@ -28,8 +28,15 @@ Report = Callable[[int, bool], None]
 """Called with the number of each checkpoint that was checked, and whether it is damaged."""
 FRESH_SECONDS = 3600
 """How long after a checkpoint's publication its writers' verification counts as proof for `checkpoint.keep`."""
-ARRIVAL_SECONDS = 30
-"""A short file that was written this recently is still being copied. An older one is damaged."""
+
+
+class FileCheck(NamedTuple):
+    """The result of comparing a checkpoint's files with its manifest by size."""
+
+    missing: list[str]
+    short: list[str]
+    """The keys of the files that are truncated, or still being copied."""
+    is_complete: bool
 
 
 def verify_size(storage: Storage, piece: Json) -> None:
@@ -71,10 +78,10 @@ def reporting_damage(storage: Storage, checkpoint: Checkpoint, piece: Json) -> I
         raise damage from error
 
 
-def _list_files(storage: Storage, pieces: Iterable[Json]) -> dict[str, StoredObject]:
-    """Return the content of these files' folders by key. A listing takes one request per thousand files."""
+def _list_sizes(storage: Storage, pieces: Iterable[Json]) -> dict[str, int]:
+    """Return the sizes of all files in these files' folders. A listing takes one request per thousand files."""
     folders = {piece["key"].rpartition("/")[0] for piece in pieces}
-    return {item.key: item for folder in folders for item in storage.scan(folder)}
+    return {item.key: item.size for folder in folders for item in storage.scan(folder)}
 
 
 def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[Json], bool]) -> None:
@@ -82,7 +89,7 @@ def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[
     pieces = checkpoint.manifest["pieces"]
     unread = (piece for piece in pieces if not must_read(piece))
     # The listing may be outdated, so a file that it lacks is looked up.
-    listed = {name: item.size for name, item in _list_files(storage, unread).items()}
+    listed = _list_sizes(storage, unread)
     for piece in pieces:
         with reporting_damage(storage, checkpoint, piece):
             if must_read(piece):
@@ -91,23 +98,19 @@ def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[
                 verify_size(storage, piece)
 
 
-def list_missing(storage: Storage, job: str, number: int) -> tuple[list[str], bool]:
-    """Return the keys of a checkpoint that may still arrive, and whether all of its files have the right size."""
+def check_files(storage: Storage, job: str, number: int) -> FileCheck:
+    """Find the files that a checkpoint lacks, including its manifest."""
     entry = read_entry(storage, job, number)
     if not isinstance(entry, Checkpoint):
-        manifest = key(job, number)
-        return [manifest] if storage.size(manifest) is None else [], False
-    listed = _list_files(storage, entry.manifest["pieces"])
-    sizes = {name: item.size for name, item in listed.items()}
-    wrong = [piece for piece in entry.manifest["pieces"] if sizes.get(piece["key"]) != piece["size"]]
-    return [piece["key"] for piece in wrong if _may_arrive(storage, piece, listed.get(piece["key"]))], not wrong
-
-
-def _may_arrive(storage: Storage, piece: Json, listed: StoredObject | None) -> bool:
-    if listed is None:  # a shared folder's listing may be outdated
-        return storage.is_remote or storage.size(piece["key"]) is None
-    is_short = listed.size < piece["size"]
-    return is_short and not storage.is_remote and abs(time.time() - listed.modified) < ARRIVAL_SECONDS
+        manifest = [key(job, number)]
+        return FileCheck(manifest, [], False) if storage.size(manifest[0]) is None else FileCheck([], manifest, False)
+    wanted = {piece["key"]: piece["size"] for piece in entry.manifest["pieces"]}
+    listed = _list_sizes(storage, entry.manifest["pieces"])
+    # A shared folder's listing may be outdated.
+    found = {name: listed.get(name) if name in listed or storage.is_remote else storage.size(name) for name in wanted}
+    missing = [name for name, size in found.items() if size is None]
+    short = [name for name, size in found.items() if size is not None and size < wanted[name]]
+    return FileCheck(missing, short, found == wanted)
 
 
 def is_damage(storage: Storage, error: CorruptFile) -> bool:
