@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from api.rest.problems import Problem
@@ -18,7 +19,7 @@ from workers.common.storage.lineage import (
     read_summaries,
     select_valid_checkpoints,
 )
-from workers.common.storage.verifying import find_best_step, is_damage, verify_files
+from workers.common.storage.verifying import find, find_best_step, is_damage, verify_files
 
 
 def require_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint:
@@ -77,14 +78,17 @@ def _check_files(back: Backend, job: str, summary: Checkpoint) -> Checkpoint:
 
 @contextmanager
 def marking_damage(back: Backend, job: str, entry: Checkpoint | None) -> Iterator[None]:
-    """Mark the exported checkpoint if one of its tensors has the wrong checksum."""
+    """Mark the exported checkpoint if one of its tensors has the wrong checksum, or clear an outdated mark."""
+    rows = back.cleanup.checkpoints
     try:
         yield
     except StorageError as error:
         damaged = {each.key for each in (error, error.__cause__) if isinstance(each, CorruptFile)}
         if entry is not None and any(piece["key"] in damaged for piece in entry.manifest["pieces"]):
-            back.cleanup.checkpoints.mark(job, entry.number, is_damaged=True)
+            rows.mark(job, entry.number, is_damaged=True)
         raise
+    if entry is not None and any(row.is_damaged and row.number == entry.number for row in rows.load(job)):
+        find(back.storage, job, entry.step, report=partial(rows.mark, job))  # an export omits the optimizer state
 
 
 def _describe_loss(job: str, cause: Reason) -> Problem:

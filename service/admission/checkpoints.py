@@ -1,5 +1,9 @@
 """The search for the checkpoint that a new job starts from, while its client waits."""
 
+from collections.abc import Iterable
+
+from service.store.checkpoints import CheckpointRow
+from workers.common.messages.reason import Reason
 from workers.common.spec.model import StartFrom
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.interface import Storage
@@ -25,3 +29,11 @@ def find_start(storage: Storage, start: StartFrom, report: Report) -> Checkpoint
     found = find(storage, start.job, start.step, must_read=lambda piece: False, report=report)
     is_small = found is not None and sum(piece["size"] for piece in found.manifest["pieces"]) <= MAX_VERIFIED_BYTES
     return find(storage, start.job, start.step, report=report) if is_small else found
+
+
+def explain_earlier_start(asked: StartFrom | None, start: Checkpoint, rows: Iterable[CheckpointRow]) -> list[Reason]:
+    """Return a warning if a job that asked for another's latest checkpoint gets an earlier one."""
+    latest = max((row.step for row in rows if not row.is_deleted), default=0)
+    if asked is None or asked.step is not None or latest <= start.step:
+        return []
+    return [Reason.of("resume_from_earlier", step=start.step, latest=latest, job=asked.job)]

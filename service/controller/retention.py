@@ -15,7 +15,7 @@ from service.clock import IntervalTimer
 from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
-from service.errors import LeaseLost, StoreUnavailable
+from service.errors import LeaseLost, StorageMismatch, StoreUnavailable
 from service.store.checkpoints import CheckpointRow
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
@@ -70,12 +70,19 @@ class Retention:
                 self._retire(verification.snapshot, *verification.found.result(), now)
             except (LeaseLost, StoreUnavailable):
                 raise
+            except StorageMismatch:
+                self._report_kept(
+                    verification.snapshot, Reason.of("storage_not_owned", storage=self._stores.storage_name), now
+                )
             except Exception as error:  # noqa: BLE001 - it must not hold up other jobs
                 self._note_failure(verification.snapshot, error)
             # A checkpoint may have been published during the verification, or the job deleted.
             if any(number > verification.newest for number, _ in self._stores.bulk.checkpoints(job)):
                 self.start_verification(verification.snapshot)
         self._retry_interrupted(now)
+
+    def _report_kept(self, snapshot: Snapshot, why: Reason, now: datetime) -> None:
+        self._stores.jobs.add_events(snapshot.job.id, snapshot.job.generation, [Event("CHECKPOINT_KEPT", why)], now)
 
     def _note_failure(self, snapshot: Snapshot, error: BaseException) -> None:
         if isinstance(error, StorageUnavailable | StoreUnavailable):
@@ -97,7 +104,7 @@ class Retention:
         job = snapshot.job
         stores = self._stores
         if survivor is None:
-            stores.jobs.add_events(job.id, job.generation, [Event("CHECKPOINT_KEPT", Reason.of("none_verifies"))], now)
+            self._report_kept(snapshot, Reason.of("none_verifies"), now)
             return
         entries = {entry.number: entry for entry in stored}
         for row in select_surplus(snapshot, stores.checkpoints.load(job.id), entries, survivor):

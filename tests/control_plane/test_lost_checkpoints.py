@@ -258,6 +258,8 @@ def test_the_controller_deletes_nothing_in_a_storage_that_it_has_lost(service):
     await_phase(service, "SUCCEEDED")
     assert list_stored(service) == [2, 4, 6, 8]
     assert service.storage.list("jobs/job/saves/in-progress")
+    kept = (row for row in service.read_rows(t.events) if row.kind == "CHECKPOINT_KEPT")
+    assert {row.text_parts["kind"] for row in kept} == {"storage_not_owned"}
 
 
 def finish_with_rule(service):

@@ -76,7 +76,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `EVIDENCE` | Diagnostics of a failed or hung rank. |
 | `TROUBLE`, `TROUBLE_OVER` | A stall, or a storage, node or controller problem; the end of one of the first two. |
 | `CHECKPOINT_SKIPPED` | A restore skipped a damaged checkpoint and used an older one. |
-| `CHECKPOINT_KEPT` | Retention kept old checkpoints, because no newer one passed verification. |
+| `CHECKPOINT_KEPT` | Retention kept old checkpoints, because the newer ones or the storage failed a check. |
 | `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
 | `CONFORMANCE` | The [comparison with plain MindSpore](../concepts/conformance.md) has begun, ended or been skipped. |
 | `TRANSPORT` | Whether ranks exchange tensors through the host or [with HCCL](../decisions/hccl.md), and why. |
