@@ -110,8 +110,9 @@ def test_a_job_waits_for_its_missing_checkpoint_and_continues_from_it(service, l
 
 
 def test_a_job_that_lacks_files_holds_up_no_other_and_can_be_cancelled(service):
-    train_and_pause(service, resources={"cpu": 4})
+    train_and_pause(service, resources={"cpu": 4}, priority="high")
     take_away(service, "jobs/job")
+    await_reason(service, "checkpoints_missing")
     service.submit("other", steps=4, resources={"cpu": 4})
     await_phase(service, "SUCCEEDED", "other")
     service.back.requests.cancel("job", service.now)
