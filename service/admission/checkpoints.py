@@ -33,7 +33,7 @@ def find_start(storage: Storage, start: StartFrom, report: Report) -> Checkpoint
 
 def explain_earlier_start(asked: StartFrom | None, start: Checkpoint, rows: Iterable[CheckpointRow]) -> list[Reason]:
     """Return a warning if a job that asked for another's latest checkpoint gets an earlier one."""
-    latest = max((row.step for row in rows if not row.is_deleted), default=0)
+    latest = max((row.step for row in rows if row.number > start.number and not row.is_deleted), default=0)
     if asked is None or asked.step is not None or latest <= start.step:
         return []
     return [Reason.of("resume_from_earlier", step=start.step, latest=latest, job=asked.job)]

@@ -92,7 +92,7 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
 
 
 def needs_file_check(snapshot: Snapshot, decision: Decision) -> bool:
-    """Return whether a job that may have checkpoints is about to start, has failed to, or waits for their files."""
+    """Return whether a job that may have checkpoints is about to start, has found none, or waits for their files."""
     job = decision.job
     may_have_checkpoints = job.generation > 1 or job.spec.start_from is not None
     match snapshot.job.phase, job.phase:
@@ -102,6 +102,8 @@ def needs_file_check(snapshot: Snapshot, decision: Decision) -> bool:
             return may_have_checkpoints
         case Phase.LAUNCHING, Phase.DRAINING:  # the files may have vanished during the startup
             return may_have_checkpoints and job.ending is Phase.FAILED
+        case Phase.LAUNCHING, Phase.RUNNING:
+            return may_have_checkpoints and decision.generation is not None and not decision.generation.from_step
         case _:
             return False
 
@@ -289,7 +291,8 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         return
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has reported its restored step"
-    if draft.job.spec.start_from is not None and not restored.lineage:  # it would train other weights
+    needs_checkpoint = draft.job.spec.start_from is not None and not draft.job.spec.script  # a script may be rerun
+    if needs_checkpoint and not restored.lineage:  # it would train other weights
         fail(draft, Cause("STARTUP", Reason.of("branch_start_missing"), -1, is_final=True))
         return
     for note in _select_notes(reports, is_first=draft.snapshot.before is None):

@@ -106,5 +106,7 @@ def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dic
         return {}
     reports = find_trained_ranks(started, seen)
     restored = max((report.restored.lineage for report in reports if report.restored), default=0)
+    if not restored and not have_all_failed:  # a script that is rerun uses none of its checkpoints
+        return {}
     numbers = (row.number for row in stores.checkpoints.load(job) if not row.is_deleted)
     return {number: number != restored for number in numbers if restored <= number < started.seal}

@@ -22,6 +22,7 @@ from tests.sampling import draw_seeds
 from tests.unit.workers.test_streaming import flip_last_bit
 from workers.common.spec.model import JobSpec
 from workers.common.storage import lineage
+from workers.common.storage.loading import Loaded
 from workers.common.storage.verifying import find
 
 pytestmark = pytest.mark.slow
@@ -207,6 +208,19 @@ def test_a_script_waits_for_the_folder_with_its_own_checkpoints(service):
     await_reason(service, "job_folder_missing")
     bring_back()
     await_phase(service, "RUNNING")
+
+
+def test_a_script_that_is_rerun_starts_and_marks_no_checkpoint(service, monkeypatch):
+    lineage.branch(service.storage, train_and_pause(service), "script")
+    service.back.requests.cancel("job", service.now)
+    script = {"name": "script", "bundle": DIGEST, "script": "train.py", "start_from": {"job": "job"}}
+    service.back.requests.submit("script", JobSpec.model_validate(script), service.now)
+    await_phase(service, "RUNNING", "script")
+    monkeypatch.setattr("tests.control_plane.installation.load_newest", lambda *_: Loaded(0, 0, {}, {}, ()))
+    for name in service.world.hosts:
+        service.world.kill_rank(name)
+    service.advance_until(lambda: len(list_starts(service, "script")) == 2)
+    assert [row["is_damaged"] for row in service.back.queries.checkpoints("script")] == [False]
 
 
 def test_a_folder_that_vanishes_during_training_returns_without_overwriting_a_checkpoint(service):
