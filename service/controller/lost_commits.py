@@ -26,7 +26,7 @@ def end_unrecorded_hosts(jobs: JobStore, cluster: Cluster, snapshot: Snapshot, s
         # The write stops a deposed controller, which has no rows for its successor's hosts either.
         jobs.add_events(job.id, job.generation, [COMMITS_LOST], now)
     for number in numbers:
-        _end_host(cluster, HostName(job.id, number))
+        _end_unrecorded_host(cluster, HostName(job.id, number))
     return bool(numbers)
 
 
@@ -35,11 +35,16 @@ def end_unrecorded_orphans(jobs: JobStore, cluster: Cluster, names: Sequence[Hos
     next_hosts = jobs.load_next_hosts({name.job for name in names}) if names else {}
     for name in names:
         if name.number >= next_hosts.get(name.job, 0):
-            _end_host(cluster, name)
+            _end_unrecorded_host(cluster, name)
 
 
-def _end_host(cluster: Cluster, name: HostName) -> None:
+def _end_unrecorded_host(cluster: Cluster, name: HostName) -> None:
     log.warning("terminating a host that the database has no row of", host=str(name))
+    end_host(cluster, name)
+
+
+def end_host(cluster: Cluster, name: HostName) -> None:
+    """Terminate a host without reading its row, on the node that it reports."""
     observed = cluster.observe(name.job).get(name.number)
     cluster.end(name, observed.report.node if isinstance(observed, Reporting) else "")
 

@@ -17,7 +17,7 @@ from service.autoscaling.config import load_provider_config
 from service.clock import utc_now
 from service.cluster.port import Cluster
 from service.cluster.ray_cluster import RayCluster, connect
-from service.control.state.observation import Reporting
+from service.controller.lost_commits import end_host
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, LeaseLost, StoreUnavailable
@@ -136,6 +136,5 @@ def _end_all_hosts(cluster: Cluster) -> bool:
     except ClusterUnavailable:
         return False
     for name in names:
-        observed = cluster.observe(name.job).get(name.number)
-        cluster.end(name, observed.report.node if isinstance(observed, Reporting) else "")
+        end_host(cluster, name)
     return not names
