@@ -10,7 +10,8 @@ from api.reward_files import REWARD_FOLDER
 from workers.common.messages.reason import Reason
 from workers.common.rewards import RewardSource
 from workers.recipes.finetune.settings import split_reward
-from workers.rollouts.rewards.process import ANSWER_COLUMNS, locate_function
+from workers.rollouts.rewards.answers import ANSWER_COLUMNS
+from workers.rollouts.rewards.process import locate_function
 from workers.text.prompt_samples import PromptSample
 from workers.text.tokenizer import Tokenizer
 

@@ -13,8 +13,8 @@ from tests.eventually import eventually
 from workers.common.errors import ProgramError, StepAborted
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.rewards import RewardRequest, RewardSource, Scores
-from workers.rollouts.rewards import built_in, process
-from workers.rollouts.rewards.process import RewardProcess, build_arguments, find_answers, find_broken_functions
+from workers.rollouts.rewards import process
+from workers.rollouts.rewards.process import RewardProcess, find_broken_functions
 
 pytestmark = pytest.mark.slow
 
@@ -152,7 +152,6 @@ def test_random_rewards_depend_only_on_the_seed_and_the_request(start):
         ("absent.py", "f", "reward_import_failed"),
         ("imports.py", "f", "reward_missing_module"),
         ("exits.py", "f", "reward_crashed"),
-        (None, "exact", "reward_no_answer"),
         (None, "accuracy", "reward_unknown"),
     ],
 )
@@ -229,55 +228,3 @@ def test_a_function_is_broken_if_it_fails_and_gives_no_reward_in_a_step():
     failed = Scores([[None, None, 1]], 1, "why", failed_function=1)
     assert find_broken_functions([Scores([[None, None, 0]]), failed]) == {1: "why"}
     assert find_broken_functions([Scores([[None, 0, 0]]), failed]) == {}
-
-
-def test_the_answer_is_in_one_of_the_usual_columns():
-    columns = [
-        {"answer": 0, "solution": "long"},
-        {"answer": "", "solution": "b"},
-        {"ground_truth": "c"},
-        {"reward_model": {"style": "rule", "ground_truth": ["d"]}},
-        {},
-    ]
-    arguments = build_arguments(RewardRequest(["p"] * 5, columns, ["t"] * 5, [[1]] * 5, 0, 1), range(5))
-    assert find_answers(RewardSource("exact"), arguments) == [0, "b", "c", ["d"], None]
-
-
-def test_exact_compares_the_final_answers():
-    cases = [
-        (" 18\n", 18, 1),
-        ("18 or 19", "18", 0),
-        ("<think>\\boxed{3}</think> Paris", ["Rome", "Paris"], 1),
-        ("so \\boxed{\\frac{1}{2}}.", "\\frac{1}{2}", 1),
-        ("<answer>1</answer> no, <answer> New York </answer>", "New York", 1),
-        ("#### Steps\nadd\n#### 18", "9 + 9 = 18\n#### 18", 1),
-        ("\\boxed{18", "18", 0),
-        ("18", None, None),
-    ]
-    texts, answers, expected = map(list, zip(*cases, strict=True))
-    assert built_in.score_exact(texts, answers) == expected
-
-
-def test_format_needs_one_leading_think_block():
-    texts = ["<think>\na\n</think>\nb", "<think>a", "a<think></think>", "<think><think></think>", "b"]
-    assert built_in.score_format([[{"content": each}] for each in texts], [False] * 5) == [1, 0, 0, 0, 0]
-
-
-def test_format_counts_the_think_tag_with_which_a_prompt_ends(start):
-    opened = replace(request(*["a</think>b", "<think>a</think>b"] * 2), open_groups={1})
-    assert start("format", file=None).score(opened, lambda: None).rewards == [[0], [1], [1], [0]]
-
-
-def test_math_compares_values(start):
-    cases = [
-        ("\\boxed{0.5}", "$\\frac{1}{2}$", 1),
-        ("\\boxed{\\sqrt{12}}", "2\\sqrt{3}", 1),
-        ("\\boxed{2}", "2\\sqrt{3}", 0),
-        ("so\n#### 1000", "She has 2 times 500.\n#### 1,000", 1),
-        ("<answer>18</answer>", 18, 1),
-        ("17 or 18", 18, 0),
-        ("\\boxed{1}", "no formula here", None),
-    ]
-    texts, answers, expected = zip(*cases, strict=True)
-    asked = replace(request(*texts, columns=[{"answer": each} for each in answers]), prompts=["p"] * len(cases))
-    assert start("math", file=None).score(asked, lambda: None).rewards == [[each] for each in expected]

@@ -22,12 +22,12 @@ from typing import Any
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.rewards import RewardRequest, RewardSource, Scores
+from workers.rollouts.rewards.answers import build_built_in_arguments
 from workers.rollouts.rewards.child import REPLY_PREFIX, SIGNAL_BASE
 
 FOLDER = Path(__file__).parent
 BUILT_IN = ("exact", "math", "format")
 """Each is the function `score_NAME` of built_in.py."""
-ANSWER_COLUMNS = ("answer", "solution", "ground_truth", "reward_model")
 MIN_IMPORT_SECONDS = 300
 """The timeout of the imports, unless that of a call is longer. They may load a model."""
 MAX_TIMEOUTS = 4
@@ -220,10 +220,9 @@ class RewardProcess:
     ) -> None:
         source = self._sources[index]
         arguments = build_arguments(request, part)
-        if source.file is None and source.function == "format":
-            arguments["are_open"] = [group in request.open_groups for group in _list_groups(request, part)]
-        elif source.file is None:
-            arguments["answers"] = find_answers(source, arguments)
+        if source.file is None:
+            by_group = build_built_in_arguments(source, request)
+            arguments |= {name: [row[each] for each in _list_groups(request, part)] for name, row in by_group.items()}
         seed = derive_seed(self._seed, source.label, request.step, request.prompts, request.token_ids, part)
         state = {"global_step": request.step, "max_steps": request.steps_total, "epoch": request.epoch}
         call = {"index": index, "arguments": arguments, "state": state, "seed": seed, "is_retry": bool(column.error)}
@@ -282,19 +281,6 @@ def build_arguments(request: RewardRequest, part: range) -> dict[str, list[Any]]
 
 def _list_groups(request: RewardRequest, part: range) -> list[int]:
     return [row * len(request.prompts) // len(request.texts) for row in part]
-
-
-def find_answers(source: RewardSource, arguments: Mapping[str, list[Any]]) -> list[Any]:
-    """Return each completion's expected answer, from the first of the usual columns that has one, or None."""
-    columns = [arguments[name] for name in ANSWER_COLUMNS if name in arguments]
-    if not columns:
-        names = ", ".join(name for name in arguments if not name.startswith(("prompts", "completion")))
-        raise CallFailed(Reason.of("reward_no_answer", name=source.label, columns=f"[{names}]"), is_mistake=True)
-    rows = (
-        [each.get("ground_truth") if isinstance(each, dict) else each for each in row]
-        for row in zip(*columns, strict=True)
-    )
-    return [next((each for each in row if each not in (None, "")), None) for row in rows]
 
 
 def split_part(part: range, group_size: int) -> list[range]:
