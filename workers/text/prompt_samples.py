@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from workers.common.errors import ProgramError
+from workers.common.expected_answers import select_answer_column
 from workers.common.messages.reason import Reason
 from workers.data.ragged import RaggedArray
 from workers.numerics.state import Array
@@ -33,6 +34,8 @@ class PromptSample:
     ids: Tokens
     prompt: list[schemas.Message] | str
     columns: dict[str, Any]
+    answer_column: str | None = None
+    """The column against which the built-in rewards grade."""
 
     @property
     def text(self) -> str:
@@ -53,8 +56,8 @@ class PromptSamples:
 
     def __getitem__(self, sample: int) -> PromptSample:
         ids, payload = split_pair(self._documents[self._index[sample]])
-        prompt, columns = json.loads(payload.tobytes())
-        return PromptSample(ids.copy(), prompt, dict.fromkeys(self._columns) | columns)
+        prompt, columns, *answer_column = json.loads(payload.tobytes())
+        return PromptSample(ids.copy(), prompt, dict.fromkeys(self._columns) | columns, *answer_column)
 
 
 class PromptEncoder(DocumentEncoder):
@@ -68,14 +71,14 @@ class PromptEncoder(DocumentEncoder):
             record.used |= record.keys() - SOURCE_FIELDS
             self._columns.refuse_unread(record)
         self._columns.drop_nested(record)
-        _add_answers(record, columns, prompt)
+        answer_column = _add_answers(record, columns, prompt)
         is_plain = self._choose_plain(record, prompt)
         text = prompt.text if is_plain else self._render(record, prompt)
         eos = self.tokenizer.special_tokens.get("eos_token", "")
         if (token := self.tokenizer.find_id(eos)) is not None:
             self.summary.stop_tokens[eos] = token
         self.summary.columns += [name for name in columns if name not in self.summary.columns]
-        payload = json.dumps([text if is_plain else prompt.messages, columns], default=str).encode()
+        payload = json.dumps([text if is_plain else prompt.messages, columns, answer_column], default=str).encode()
         return len(text) + len(payload), self._encode(text, payload, is_plain=is_plain)
 
     def _choose_plain(self, record: Record, prompt: Prompt) -> bool:
@@ -127,12 +130,17 @@ def _select_source(record: Record) -> None:
             del record[name]
 
 
-def _add_answers(record: Record, columns: dict[str, Any], prompt: Prompt) -> None:
-    """Add the columns `ground_truth`, which verl nests in `reward_model`, and `answer`, which ended a conversation."""
+def _add_answers(record: Record, columns: dict[str, Any], prompt: Prompt) -> str | None:
+    """Add the columns `ground_truth`, which verl nests in `reward_model`, and `answer`, which ended a conversation.
+
+    Return the column of the expected answer. A final message comes last, since it may be a prefill or a mistake.
+    """
     nested = schemas.deserialize(columns.get("reward_model"))
     if isinstance(nested, dict) and "ground_truth" in nested and not find_field(columns, ("ground_truth",)):
         columns["ground_truth"] = nested["ground_truth"]
+    own_column = select_answer_column(columns, record.renamed)
     if prompt.answer is not None:
         record.warnings.append("prompts_answer_removed")
         if not find_field(columns, ("answer",)):
             columns["answer"] = prompt.answer
+    return own_column or select_answer_column(columns)
