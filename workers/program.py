@@ -419,6 +419,8 @@ class Context:
         skip_bad_records: bool = False,
         prompts: bool = False,
         max_validation: int | None = None,
+        system: str | None = None,
+        chat_template_kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -443,6 +445,8 @@ class Context:
             skip_bad_records,
             prompts,
             max_validation,
+            system,
+            chat_template_kwargs,
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes
