@@ -111,7 +111,7 @@ class Feed:
             )
         if self._first is None and isinstance(self.dataset, Mixture):
             self._check_sources(self.dataset, len(ids))
-        before = GENERATOR_MONITOR.states()
+        before = GENERATOR_MONITOR.states(self)
         fed = self._read(ids, epoch)
         if GENERATOR_MONITOR.needs_recheck(before):
             with GENERATOR_MONITOR.aside():

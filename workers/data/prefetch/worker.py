@@ -4,6 +4,7 @@ It never reports an error: it exits, and the rank reads that micro-batch itself.
 file, so the worker does not wait for the rank to receive it.
 """
 
+import gc
 import os
 import pickle
 import signal
@@ -17,8 +18,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
-
-from workers.data.seeding import freeze_objects
 
 Key = tuple[int, int]
 """A step, and the index of a micro-batch in it."""
@@ -70,7 +69,7 @@ def _stop(pid: int, channel: socket.socket, timeout: float) -> None:
 
 def _serve(channel: socket.socket, positions: dict[int, int], read: Reader) -> NoReturn:
     try:
-        freeze_objects()  # a collection would copy the rank's pages, and finalize its objects
+        gc.freeze()  # a collection would copy the rank's pages, and finalize its objects
         _isolate_descriptors(channel.fileno(), positions)
         _forbid_tensors()
         with suppress(OSError):
