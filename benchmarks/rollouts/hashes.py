@@ -51,7 +51,8 @@ def hash_run(result: Result, records: Iterable[Record], scratch: Path) -> Hashes
     files = sorted((scratch / "storage").glob("**/rewards/*/*.json"))
     if not files:
         raise RuntimeError(f"no rewards are stored in {scratch}")
-    digests = [(path.parent.name, path.name, json.loads(path.read_bytes())["log_probabilities"]) for path in files]
+    batches = [(path.parent.name, *item) for path in files for item in json.loads(path.read_bytes()).items()]
+    digests = sorted((step, f"{name}.json", record["log_probabilities"]) for step, name, record in batches)
     metrics = sorted({(each.step, each.name, each.value) for each in records if each.name in SAMPLER_METRICS})
     return Hashes(result.weights_sha256, hashlib.sha256(repr((digests, metrics)).encode()).hexdigest())
 

@@ -171,10 +171,16 @@ def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime
 
 
 def _put_note(connection: Connection, job: str, record: Record, now: datetime) -> None:
-    """Add a warning once per job and code. Several ranks report it, each with its own figures, and so do restarts."""
+    """Add a warning once per job. Several ranks report it, each with its own figures, and so do restarts."""
     known = connection.scalars(sa.select(t.events.c.text_parts).filter_by(job=job, kind="NOTE"))
-    if (record.name_parts or {}).get("kind") not in [(parts or {}).get("kind") for parts in known]:
+    if _identify_note(record.name_parts or {}) not in [_identify_note(parts or {}) for parts in known]:
         _insert_event(connection, job, "NOTE", record, now)
+
+
+def _identify_note(parts: dict[str, Any]) -> tuple[object, object]:
+    """Return a warning's code, and its reward function if it is about one."""
+    values = parts.get("values")
+    return parts.get("kind"), values.get("reward") if isinstance(values, dict) else None
 
 
 def _insert_event(connection: Connection, job: str, kind: str, record: Record, now: datetime) -> None:

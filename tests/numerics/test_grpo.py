@@ -9,9 +9,13 @@ from tokenizers import Tokenizer
 from benchmarks.rollouts import gradients
 from benchmarks.rollouts.hashes import LAYOUTS, run_disturbed, run_undisturbed
 from benchmarks.rollouts.mismatch import MAX_MISMATCH, measure_mismatch
+from tests.fork_servers import SERVERS
 from tests.numerics.finetune.rollouts import FAMILIES, describe_job
 from tests.numerics.runs import train
-from workers.local import LocalFailed
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
+from workers.local import LocalFailed, LocalRun
 from workers.recipes.finetune import FOLDER as PROGRAM
 
 pytestmark = pytest.mark.mindspore
@@ -19,6 +23,15 @@ TOGETHER = {"lora": 3, "parts": 2, "kl_beta": 0.1, "validation": 0.2, "temperatu
 CLOSES = """
 def closes(completions, **_):
     return [float("</think>" in each["content"] and "<think>" not in each["content"]) for [each] in completions]
+"""
+DECAYS = """
+def penalty(completion_ids, trainer_state, **_):
+    if trainer_state.global_step >= 4 or any(ids[0] % 5 == 0 for ids in completion_ids):
+        raise ValueError
+    return [-1 - sum(ids) % 7 for ids in completion_ids]
+
+def judge(completions, **_):
+    return [None] * len(completions)
 """
 
 
@@ -85,6 +98,30 @@ def test_a_job_whose_rewards_never_differ_fails_early_and_shows_its_completions(
     shown = json.loads(max(tmp_path.glob("storage/**/rollouts/*.json")).read_bytes())
     assert shown["step"] == 10
     assert [each["rewards"] for each in shown["completions"]] == [{"vowels": 0.1, "brevity": 0.1}] * 3
+
+
+def test_failing_rewards_gain_no_advantage_and_end_the_job_although_it_restarts(tmp_path):
+    rewards = ["format", f"{tmp_path}/decays.py:penalty", f"{tmp_path}/decays.py:judge"]
+    spec = describe_job(tmp_path, "llama", {"reward": rewards, "group_size": 6, "max_completion_length": 2}, steps=6)
+    (tmp_path / "decays.py").write_text(DECAYS)
+    notes = {each.name_parts["kind"] for each in train(PROGRAM, 1, tmp_path, **spec).records if each.kind == "note"}
+    assert notes == {"rollouts_reward_failed", "rollouts_many_dropped", "reward_always_none"}
+    assert len([*tmp_path.glob("storage/**/rewards/*/*")]) == 6
+    groups = [json.loads(path.read_bytes()) for path in sorted(tmp_path.glob("storage/**/rollouts/*.json"))[:4]]
+    failed = [each for group in groups for each in group["completions"] if each["rewards"]["penalty"] is None]
+    assert {each["advantage"] for each in failed} == {0}
+
+    storage = FolderStorage(tmp_path / "storage")
+    run = LocalRun(read_spec(PROGRAM) | spec | {"steps": 100}, PROGRAM, 1, tmp_path, SERVERS)
+    run.below = find(storage, "local", None).number + 1
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        with pytest.raises(LocalFailed, match=r"of the last 9 steps: the reward decays.py:penalty raised"):
+            run.wait_all(("finished",), 1)
+    finally:
+        run.end()
+    assert find(storage, "local", None).step == 8
 
 
 def test_a_rank_reports_its_decoding_time_without_that_of_the_rewards(tmp_path):

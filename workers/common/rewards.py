@@ -1,6 +1,6 @@
 """The arguments and results of reward functions. The light client also uses them, so they need no library."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,10 @@ class RewardRequest:
     epoch: float = 0.0
     open_groups: Collection[int] = ()
     """The groups whose prompt ends with `<think>`."""
+    answer_columns: Sequence[str | None] = ()
+    """For each group, the column of its expected answer, if the dataset has chosen one."""
+    is_first: bool = True
+    """Whether training begins with this batch. A wrong signature or result then fails at once, without retries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,3 +57,5 @@ class Scores:
     """See `Reason.parts`."""
     failed_function: int | None = None
     """The index of the function that `error` is about."""
+    lost: list[tuple[int, int]] = field(default_factory=list)
+    """The completion and the function of each failure. Records of 0.5.0 lack it, so they replay as they trained."""

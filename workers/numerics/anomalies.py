@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import AnomalyPolicy
 from workers.common.wire.reports import StepCounts
+from workers.numerics.reward_health import RewardHistory
 from workers.numerics.state import Array
 
 MIN_HISTORY = 10
@@ -68,6 +69,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     """None if release 0.4.0 or earlier began the window."""
     lowest: Level | None = None
     """The lowest level since the data last changed, or since a rollback."""
+    rewards: RewardHistory | None = None
 
     def start_job(self, step: int) -> "History":
         """Return the history of a new job that starts from this one's checkpoint."""

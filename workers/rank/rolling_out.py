@@ -1,7 +1,7 @@
 """The hook that generates a step's samples, and the evaluation on validation prompts.
 
-One rank scores each rollout batch, and stores its rewards before any rank uses them. So a step has the same rewards
-whenever it is computed again with the same tokens, whatever the reward functions do.
+One rank scores each rollout batch, and rank 0 stores all rewards before any rank uses them. So a step has the same
+rewards whenever it is computed again with the same tokens, whatever the reward functions do.
 """
 
 import math
@@ -12,15 +12,17 @@ from statistics import fmean
 import msgspec
 import numpy as np
 import xxhash
+from msgspec.structs import replace
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.rewards import RewardRequest, Scores
 from workers.common.storage import rollouts as stored
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
 from workers.common.wire.rollout_times import RolloutTimes
 from workers.data.rollouts import DISTILLATION_METRICS, SAMPLER_METRICS, Completion, Rollouts
+from workers.numerics import reward_health as health
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import split_evenly
 from workers.numerics.state import Array
@@ -28,12 +30,7 @@ from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook
 from workers.rollouts.decoding import Assessment, DecodedBatch, Round, select_prompts
-from workers.rollouts.rewards.process import find_broken_functions
 
-MAX_FLAT_STEPS = 10
-"""A job fails at this step, or at its last, if no advantage so far was other than zero."""
-MAX_FAILED_STEPS = 5
-"""A job saves its state and fails once a function has failed, and given no reward, in this many steps in a row."""
 LOGGED_PREFIX = "logged/"
 """Keeps the names that reward functions pass to `log_metric` apart from all other metrics."""
 
@@ -42,7 +39,9 @@ class BatchSummary(msgspec.Struct, frozen=True, array_like=True):
     """What all ranks learn of a rollout batch."""
 
     number: int
-    scores: Scores
+    name: str
+    """Identifies the batch and its tokens."""
+    record: stored.RewardRecord
     is_truncated: list[bool]
     tokens: int
     entropy: float
@@ -52,7 +51,7 @@ class RolloutHook(Hook):
     """Decodes and scores before each step. It must precede the hooks that compute micro-batches."""
 
     def __init__(self, generation: Generation, rollouts: Rollouts, checkpointer: Checkpointer) -> None:
-        from workers.rollouts.runner import RolloutRunner  # graph mode supports older MindSpore releases
+        from ..rollouts.runner import RolloutRunner  # graph mode supports older MindSpore releases
 
         super().__init__(generation)
         rank_state = self._rank_state
@@ -61,11 +60,9 @@ class RolloutHook(Hook):
         self._runner = RolloutRunner(
             rank_state.engine, rollouts, generation.group, peers, rank_state.page, rank_state.work.threads
         )
-        self._has_signal = not rollouts.rewards or rank_state.replay is not None
-        self._has_warned = False
+        self._weights = find_weights(rollouts)
+        self._warned: set[tuple[str | None, int | None]] = set()
         self._checkpointer = checkpointer
-        self._failed_steps: dict[int, int] = {}
-        """For each function that is broken at present, the steps of this generation for which that has lasted."""
         self.seconds = 0.0
         """The time that the latest step took to generate and score its samples."""
         rank_state.engine.rollouts = self._runner
@@ -84,15 +81,17 @@ class RolloutHook(Hook):
         }
         prompts = self._runner.list_prompts(step)
         summaries = self._score_all(prompts, own, step + 1)
-        advantages, metrics = assess_batches(self._rollouts, summaries)
+        table = health.tabulate_rewards([each.record.scores for each in summaries], self._weights)
+        advantages, metrics = assess_batches(self._rollouts, summaries, table)
         self._runner.assessment = Assessment(step, advantages, metrics)
         if 0 in own and self._generation.groups.reports_loss and rank_state.replay is None:
-            self._warn_of_failure(summaries, step + 1)
             with rank_state.page.within(Activity.SAVE):
-                self._show_group(prompts, own[0], summaries[0], advantages)
-                self._require_signal(summaries, advantages, metrics)
-        if rank_state.replay is None:
-            self._require_working_rewards(summaries)
+                self._show_group(prompts, own[0], summaries[0].record.scores, advantages)
+        if self._rollouts.rewards and rank_state.replay is None:
+            monitor = rank_state.step_monitor
+            monitor.rewards = health.add_rewards(monitor.history.rewards or health.RewardHistory(), table, advantages)
+            self._require_working_rewards(monitor.rewards, table, metrics)
+            self._warn_of_rewards(monitor.rewards, table, metrics)
         self.seconds = time.perf_counter() - began
 
     def summarize_times(self) -> RolloutTimes:
@@ -107,7 +106,12 @@ class RolloutHook(Hook):
         shares = split_evenly(count, self._rank_state.work.shards)[slice(*self._generation.groups.micro_batches)]
         decoded = self._runner.decode(prompts, [number for share in shares for number in range(*share)])
         own = {number: batch for number, batch in decoded.items() if batch is not None}
-        _, metrics = assess_batches(rollouts, self._score_all(prompts, own, self._rank_state.state.step))
+        step = self._rank_state.state.step
+        summaries = self._score_all(prompts, own, step)
+        table = health.tabulate_rewards([each.record.scores for each in summaries], self._weights)
+        _, metrics = assess_batches(rollouts, summaries, table)
+        if table.error is not None:
+            self._warn(step, Reason.of("rollouts_validation_reward_failed", step=step, why=table.error))
         if rollouts.rewards:  # `keep_best` needs its metric even if no completion has got a reward
             names = ["reward", *(f"rewards/{name}" for name in rollouts.policy.reward_names)]
             metrics = dict.fromkeys(names, math.nan) | metrics
@@ -124,30 +128,44 @@ class RolloutHook(Hook):
 
     def _score_all(self, prompts: Round, own: Mapping[int, DecodedBatch], step: int) -> list[BatchSummary]:
         """Score batches on one rank of each model copy, and return the summaries of all members in order."""
-        summaries = []
-        for number, batch in own.items() if self._generation.groups.reports_loss else ():
-            scores = self._find_scores(prompts, number, batch.completions, step)
-            is_truncated = [each.is_truncated for each in batch.completions]
-            tokens = sum(len(each.tokens) for each in batch.completions)
-            summaries.append(BatchSummary(number, scores, is_truncated, tokens, batch.entropy))
-        gathered = self._generation.all_gather(summaries, list[BatchSummary])
-        return sorted((each for part in gathered for each in part), key=lambda each: each.number)
+        generation = self._generation
+        kind = "validation" if prompts.step is None else "train"
+        scored = self._score_own(prompts, own, step, kind) if own and generation.groups.reports_loss else []
+        gathered = generation.all_gather(scored, list[BatchSummary])
+        summaries = sorted((each for part in gathered for each in part), key=lambda each: each.number)
+        changed = self._store_rewards(summaries, step, kind) if generation.group.rank == 0 else {}
+        changed = generation.all_gather(changed, stored.RewardRecords)[0]
+        return [replace(each, record=changed.get(each.name, each.record)) for each in summaries]
 
-    def _find_scores(self, prompts: Round, number: int, completions: Sequence[Completion], step: int) -> Scores:
-        """Return the stored scores of these tokens, or compute and store them. A replay reads those of its job."""
+    def _score_own(self, prompts: Round, own: Mapping[int, DecodedBatch], step: int, kind: str) -> list[BatchSummary]:
+        """Call the functions on those batches whose tokens have no stored scores. A replay reads those of its job."""
+        rank_state = self._rank_state
+        names = {number: f"{kind}-{number}-{_digest_tokens(batch.completions)}" for number, batch in own.items()}
+        job = rank_state.work.job if rank_state.replay is None else rank_state.replay.source
+        with rank_state.page.within(Activity.SAVE):
+            found = stored.find_scores(rank_state.storage, job, step, kind, set(names.values()))
+        summaries = []
+        for number, batch in own.items():
+            completions = batch.completions
+            scores = found.get(names[number]) or self._call_rewards(prompts, number, completions)
+            record = stored.RewardRecord(scores, _digest([each.log_probabilities for each in completions]))
+            is_truncated = [each.is_truncated for each in completions]
+            tokens = sum(len(each.tokens) for each in completions)
+            summaries.append(BatchSummary(number, names[number], record, is_truncated, tokens, batch.entropy))
+        return summaries
+
+    def _store_rewards(self, summaries: Sequence[BatchSummary], step: int, kind: str) -> stored.RewardRecords:
+        """Store all batches in one file. If it exists already, return its records that differ, since they count."""
         rank_state = self._rank_state
         storage = rank_state.storage
-        tokens = _digest([array for each in completions for array in (each.prompt, each.tokens)])
-        name = f"{'validation' if prompts.step is None else 'train'}-{number}-{tokens}"
-        jobs = [rank_state.work.job] if rank_state.replay is None else [rank_state.replay.source, rank_state.work.job]
-        keys = [stored.locate_rewards(job, step, name) for job in jobs]
+        records = {each.name: each.record for each in summaries}
+        name = stored.name_records(kind, records)
+        kept = None
         with rank_state.page.within(Activity.SAVE):
-            for key in keys:
-                if (scores := stored.read_rewards(storage, key)) is not None:
-                    return scores
-            scores = self._call_rewards(prompts, number, completions)
-            record = stored.RewardRecord(scores, _digest([each.log_probabilities for each in completions]))
-            return stored.put_rewards(storage, keys[-1], record)
+            if rank_state.replay is not None:
+                kept = stored.read_records(storage, stored.locate_rewards(rank_state.replay.source, step, name))
+            kept = kept or stored.put_records(storage, stored.locate_rewards(rank_state.work.job, step, name), records)
+        return {batch: record for batch, record in kept.items() if record != records[batch]}
 
     def _call_rewards(self, prompts: Round, number: int, completions: Sequence[Completion]) -> Scores:
         rollouts = self._rollouts
@@ -166,6 +184,8 @@ class RolloutHook(Hook):
             steps_total=sampling.steps_total(*rank_state.work.duration),  # a replay ends earlier than its job
             epoch=rank_state.state.step / sampling.steps_per_epoch,
             open_groups={index for index, each in enumerate(groups) if rollouts.text.opens_reasoning(each.ids)},
+            answer_columns=[each.answer_column for each in groups],
+            is_first=rank_state.state.step == 0 and number == 0,
         )
         with rank_state.page.within(Activity.ROLLOUT):  # the functions have a timeout of their own
             return rank_state.rewards.score(request, self._poll)
@@ -174,18 +194,9 @@ class RolloutHook(Hook):
         self._rank_state.page.advance()
         self._generation.group.poll()
 
-    def _warn_of_failure(self, summaries: Sequence[BatchSummary], step: int) -> None:
-        """Add one event per generation. The metric `reward_failures` counts all failures."""
-        error = find_error(summaries)
-        if error is not None and not self._has_warned:
-            self._has_warned = True
-            text = Reason.of("rollouts_reward_failed", step=step, why=error)
-            generation = self._generation.plan.generation
-            self._rank_state.channel.record(Record("note", generation, step, str(text), 0.0, text.parts))
-
-    def _show_group(self, prompts: Round, batch: DecodedBatch, summary: BatchSummary, advantages: Array) -> None:
+    def _show_group(self, prompts: Round, batch: DecodedBatch, scores: Scores, advantages: Array) -> None:
         rollouts = self._rollouts
-        rows = zip(batch.completions[: rollouts.group_size], summary.scores.rewards, advantages.tolist(), strict=False)
+        rows = zip(batch.completions[: rollouts.group_size], scores.rewards, advantages.tolist(), strict=False)
         completions = [
             stored.ShownCompletion(
                 rollouts.text.decode(each.tokens),
@@ -200,31 +211,45 @@ class RolloutHook(Hook):
         group = stored.ShownGroup(self._rank_state.state.step + 1, prompt, completions)
         stored.put_shown_group(self._rank_state.storage, self._rank_state.work.job, group)
 
-    def _require_working_rewards(self, summaries: Sequence[BatchSummary]) -> None:
-        """Fail rather than optimize the remaining rewards alone. All members decide alike."""
-        broken = find_broken_functions([each.scores for each in summaries])
-        self._failed_steps = {index: self._failed_steps.get(index, 0) + 1 for index in broken}
-        for index, steps in self._failed_steps.items():
-            if steps >= MAX_FAILED_STEPS:
-                self._checkpointer.save(Guarantee.DURABLE)
-                raise ProgramError(Reason.of("reward_always_fails", steps=steps, why=broken[index]))
-
-    def _require_signal(
-        self, summaries: Sequence[BatchSummary], advantages: Array, metrics: Mapping[str, float]
+    def _require_working_rewards(
+        self, history: health.RewardHistory, table: health.RewardTable, metrics: Mapping[str, float]
     ) -> None:
+        """Raise ProgramError on all members if the rewards mostly fail, or have never differed."""
         rank_state = self._rank_state
-        if self._has_signal:
-            return
-        key = stored.locate_signal(rank_state.work.job)
-        if advantages.any():
-            rank_state.storage.put(key, b"")
-            self._has_signal = True
-            return
-        steps = rank_state.state.step + 1 - rank_state.step_monitor.get_start_step()
-        if steps >= MAX_FLAT_STEPS or rank_state.state.step + 1 == rank_state.steps_total:
-            if rank_state.storage.size(key) is None:
-                raise ProgramError(Reason.of("rollouts_no_signal", steps=steps, why=explain_flat(summaries, metrics)))
-            self._has_signal = True
+        if why := health.describe_dropped(history, table, rank_state.steps_total, health.MAX_DROPPED):
+            self._checkpointer.save(Guarantee.DURABLE)
+            raise ProgramError(Reason.of("rollouts_mostly_dropped", why=why))
+        step = rank_state.state.step + 1
+        start = rank_state.step_monitor.get_start_step()
+        if health.has_no_signal(history, step, start, rank_state.steps_total):
+            self._generation.barrier()  # the message refers to the sample completions, which one rank is storing
+            raise ProgramError(Reason.of("rollouts_no_signal", steps=step - start, why=explain_flat(table, metrics)))
+
+    def _warn_of_rewards(
+        self, history: health.RewardHistory, table: health.RewardTable, metrics: Mapping[str, float]
+    ) -> None:
+        step = self._rank_state.state.step + 1
+        steps_total = self._rank_state.steps_total
+        labels = [each.label for each in self._rollouts.rewards]
+        if table.error is not None:
+            self._warn(step, Reason.of("rollouts_reward_failed", step=step, why=table.error))
+        if why := health.describe_dropped(history, table, steps_total, health.MANY_DROPPED):
+            self._warn(step, Reason.of("rollouts_many_dropped", why=why, limit=round(100 * health.MAX_DROPPED)))
+        if history.flat_steps >= health.WINDOW_STEPS:
+            self._warn(step, Reason.of("rollouts_flat", steps=history.flat_steps, why=explain_flat(table, metrics)))
+        for index in health.list_unscored(history, steps_total):
+            steps = history.unscored_steps[index]
+            self._warn(step, Reason.of("reward_always_none", reward=labels[index], steps=steps), index)
+        for index in health.list_winning_nones(table, self._rollouts.group_size):
+            self._warn(step, Reason.of("reward_none_wins", reward=labels[index]), index)
+
+    def _warn(self, step: int, text: Reason, function: int | None = None) -> None:
+        """Add an event, once per generation for each code and function."""
+        subject = (kind_of(text), function)
+        if self._generation.group.rank == 0 and subject not in self._warned:
+            self._warned.add(subject)
+            generation = self._generation.plan.generation
+            self._rank_state.channel.record(Record("note", generation, step, str(text), 0.0, text.parts))
 
 
 def create_rollout_hook(generation: Generation, checkpointer: Checkpointer) -> RolloutHook | None:
@@ -233,37 +258,44 @@ def create_rollout_hook(generation: Generation, checkpointer: Checkpointer) -> R
     return None if rollouts is None else RolloutHook(generation, rollouts, checkpointer)
 
 
-def assess_batches(rollouts: Rollouts, summaries: Sequence[BatchSummary]) -> tuple[Array, dict[str, float]]:
+def find_weights(rollouts: Rollouts) -> list[float]:
+    """Return each function's weight, as the total of a reward of 1. Stored recipes do not tell it otherwise."""
+    is_truncated = np.zeros(rollouts.group_size, bool)
+    groups = (np.tile(row, (rollouts.group_size, 1)) for row in np.eye(len(rollouts.rewards)))
+    return [rollouts.policy.assess(group, is_truncated)[1]["reward"] for group in groups]
+
+
+def assess_batches(
+    rollouts: Rollouts, summaries: Sequence[BatchSummary], table: health.RewardTable
+) -> tuple[Array, dict[str, float]]:
     """Return the advantages and the metrics of a step or an evaluation."""
-    rewards = np.array([row for each in summaries for row in each.scores.rewards], np.float64)
     is_truncated = np.array([flag for each in summaries for flag in each.is_truncated])
-    advantages, metrics = rollouts.policy.assess(rewards, is_truncated)
+    advantages, metrics = rollouts.policy.assess(table.mask_dropped(), is_truncated)
     tokens = sum(each.tokens for each in summaries)
     entropy = math.fsum(each.entropy for each in summaries) / tokens
     metrics |= zip(SAMPLER_METRICS, (tokens / len(is_truncated), float(is_truncated.mean()), entropy), strict=True)
     if rollouts.rewards:
-        metrics["reward_failures"] = float(sum(each.scores.failures for each in summaries))
-    logged = [each.scores.metrics for each in summaries]
+        metrics["reward_failures"] = float(sum(each.record.scores.failures for each in summaries))
+    logged = [each.record.scores.metrics for each in summaries]
     names = sorted({name for each in logged for name in each})
     means = {LOGGED_PREFIX + name: fmean(each[name] for each in logged if name in each) for name in names}
     return advantages, means | metrics
 
 
-def find_error(summaries: Sequence[BatchSummary]) -> Reason | None:
-    """Return the first failure of a reward function."""
-    return next((Reason(each.scores.error, each.scores.error_parts) for each in summaries if each.scores.error), None)
-
-
-def explain_flat(summaries: Sequence[BatchSummary], metrics: Mapping[str, float]) -> Reason:
+def explain_flat(table: health.RewardTable, metrics: Mapping[str, float]) -> Reason:
     """Return why a step has no advantage other than zero."""
-    if (error := find_error(summaries)) is not None:
-        return error
+    if table.error is not None:
+        return table.error
     if "reward" not in metrics:
         return Reason.of("rollouts_unscored")
     if metrics["frac_reward_zero_std"] < 1:
         return Reason.of("rollouts_all_masked")
     truncated = round(100 * metrics["truncated_fraction"])
     return Reason.of("rollouts_equal_rewards", reward=f"{metrics['reward']:g}", truncated=truncated)
+
+
+def _digest_tokens(completions: Sequence[Completion]) -> str:
+    return _digest([array for each in completions for array in (each.prompt, each.tokens)])
 
 
 def _digest(arrays: Sequence[Array]) -> str:

@@ -28,6 +28,7 @@ from workers.numerics.anomalies import (
 from workers.numerics.clipping import compute_norm
 from workers.numerics.digests import add_digests
 from workers.numerics.records import NO_RECORDS, StepRecords
+from workers.numerics.reward_health import RewardHistory
 from workers.numerics.update_stats import UpdateStats
 from workers.rank.tensor_names import GenerationTensors
 
@@ -47,6 +48,8 @@ class StepMonitor:
         self._phase_starts = phase_starts
         self.control_loss: float | None = None
         """The loss of the control batch of the step in progress, if it has one."""
+        self.rewards: RewardHistory | None = None
+        """The history of the rewards with the step in progress, if the job has any."""
         self.anomaly: Anomaly | None = None
         self.new_level: Reason | None = None
         """The event of a checked step that is applied after lasting spikes."""
@@ -111,7 +114,7 @@ class StepMonitor:
         """Add the checked step to the history. Return the counts of unapplied steps that it changes, as metrics."""
         assert self._reading is not None, "the step has been checked"
         previous = self.history
-        self.history = add_step(previous, self.policy, self._reading, self.anomaly)
+        self.history = add_step(replace(previous, rewards=self.rewards), self.policy, self._reading, self.anomaly)
         is_applied = self.anomaly is None and self.history.overflowed == previous.overflowed
         if is_applied:  # counting would scan all earlier bad steps
             return {}

@@ -110,9 +110,10 @@ def test_records_are_stored_once_and_a_rewind_discards_later_steps(tmp_path, dat
 
 def test_a_warning_during_training_is_one_event_whichever_ranks_report_it(tmp_path, database):
     figures = {"layer": 1, "total": 8, "first": 1, "last": 200, "affected": 1, "layers": 2}
-    notes = [Reason.of("note_pynative"), *(Reason.of("note_idle_experts", count=n, **figures) for n in (3, 4))]
+    notes = [Reason.of("reward_none_wins", reward=name) for name in ("judge", "length")]
+    notes += [Reason.of("note_pynative"), *(Reason.of("note_idle_experts", count=n, **figures) for n in (3, 4))]
     with closing(Bench(tmp_path, database)) as bench:
         job = train(bench)
         for _ in range(2):
             bench.lead().bulk.keep(job, [Record("note", 1, 200, str(each), 0.0, each.parts) for each in notes], NOW)
-        assert [item["text"] for item in bench.backend.queries.events(job, 0, 99, "NOTE")] == notes[:2]
+        assert [item["text"] for item in bench.backend.queries.events(job, 0, 99, "NOTE")] == notes[:-1]

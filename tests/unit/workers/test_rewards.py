@@ -1,4 +1,4 @@
-"""Reward functions in their child process: TRL's convention, users' mistakes, failures and the built-in rewards."""
+"""Reward functions in their child process: TRL's convention, users' mistakes and failures."""
 
 import signal
 import subprocess
@@ -12,9 +12,9 @@ import pytest
 from tests.eventually import eventually
 from workers.common.errors import ProgramError, StepAborted
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.rewards import RewardRequest, RewardSource, Scores
-from workers.rollouts.rewards import process
-from workers.rollouts.rewards.process import RewardProcess, find_broken_functions
+from workers.common.rewards import RewardRequest, RewardSource
+from workers.rollouts.rewards import pool, process
+from workers.rollouts.rewards.process import RewardProcess
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +74,12 @@ def obeys(completions, **kwargs):
         sys.exit(1)
     return [{"nan": float("nan"), "text": "1"}.get(each, len(completions)) for each in completions]
 
+def consumes(prompts, numbers, **kwargs):
+    return [each["unused"].pop() + len(prompt.pop()["content"]) for prompt, each in zip(prompts, numbers)]
+
+def skips(completions, **kwargs):
+    return [1 for each in completions if each]
+
 def positional(solution_str, ground_truth): ...
 def short(**kwargs): return [1]
 def scalar(**kwargs): return np.array(1.0)
@@ -94,8 +100,9 @@ def start(tmp_path):
         yield start
 
 
-def request(*texts, columns=({}, {})):
-    return RewardRequest(["p", "q"], list(columns), list(texts), [[each + 1] for each in range(len(texts))], 3, 10)
+def request(*texts, columns=({}, {}), **fields):
+    token_ids = [[each + 1] for each in range(len(texts))]
+    return RewardRequest(["p"] * len(columns), list(columns), list(texts), token_ids, 3, 10, **fields)
 
 
 def score(rewards, *texts, **options):
@@ -168,18 +175,97 @@ def test_a_bad_completion_loses_only_its_own_reward(start, capfd):
     rewards = start("length", "obeys", has_secrets=True)
     codes = {"crash": "reward_crashed", "raise": "reward_raised", "exit": "reward_raised", "text": "reward_result_type"}
     for text, code in codes.items():
-        scores = score(rewards, "a", "b", text, "d")
+        scores = score(rewards, "a", "b", text, "d", is_first=False)
         assert scores.rewards == [[1, 2], [1, 2], [len(text), None], [1, 1]]  # the good group stays whole
-        assert (scores.failures, scores.failed_function, find_code(scores)) == (1, 1, code)
+        assert (scores.failures, scores.lost, find_code(scores)) == (1, [(2, 1)], code)
         assert "hunter2" not in repr(scores)
     assert capfd.readouterr().err.count("ValueError: hunter2") == 1
     scores = score(rewards, "a", "nan", "c", "d")
     assert (scores.rewards[:2], scores.failures, find_code(scores)) == ([[1, 4], [3, None]], 1, "reward_not_finite")
 
 
-def test_hangs_cost_a_bounded_number_of_timeouts(start, tmp_path, monkeypatch):
+def test_nan_for_a_whole_group_means_none(start):
+    scores = score(start("obeys"), "nan", "nan", "nan", "d")
+    assert (scores.rewards, scores.lost) == ([[None], [None], [None], [4]], [(2, 0)])
+
+
+def test_each_completion_gets_its_own_arguments(start):
+    asked = replace(request(*"abc", columns=[{"numbers": {"unused": [3, 4]}}]), prompts=[[{"content": "q"}]])
+    assert start("consumes", "consumes").score(asked, lambda: None).rewards == [[5, 5]] * 3
+    assert len({id(each) for each in process.build_arguments(asked, range(3))["prompts"]}) == 3
+
+
+def test_a_mistake_has_the_same_outcome_in_a_new_process_and_in_a_used_one(start):
+    rewards = start("skips")
+    for _ in range(2):
+        assert score(rewards, "a", "", "c", "d", is_first=False).rewards == [[1], [None], [1], [1]]
+        with pytest.raises(ProgramError):
+            score(rewards, "a", "", "c", "d")
+
+
+def test_a_failed_import_is_repeated_and_never_only_loses_rewards(start, tmp_path):
+    code = "import os\nif os.listdir('faults'): os.rmdir('faults/' + os.listdir('faults')[0]); raise OSError\n"
+    (tmp_path / "connects.py").write_text(code + "def f(**_): return [1, 2]")
+    rewards = start("f", file="connects.py")
+    (tmp_path / "faults/0").mkdir(parents=True)
+    assert score(rewards, "a", "b", is_first=False).rewards == [[1], [2]]
+    rewards.close()
+    for attempt in range(process.IMPORT_ATTEMPTS):
+        (tmp_path / f"faults/{attempt}").mkdir()
+    with pytest.raises(ProgramError):
+        score(rewards, "a", "b", is_first=False)
+
+
+@pytest.mark.parametrize(
+    ("statement", "initializer"),
+    [
+        ("from ..sizes import SIZE; from grading import VERSION; from fractions import Fraction", "VERSION = 1"),
+        ("from ..sizes import SIZE", None),
+        ("from grading.sizes import SIZE", ""),
+        ("from sibling import SIZE", "import absent"),
+    ],
+)
+def test_a_file_is_imported_within_its_package_if_it_needs_that(start, tmp_path, statement, initializer):
+    (folder := tmp_path / "grading/tasks").mkdir(parents=True)
+    for name in ("../sizes", "sibling", "fractions"):
+        (folder / f"{name}.py").write_text("SIZE = 7")
+    (folder / "rewards.py").write_text(f"{statement}\ndef f(**_): return [SIZE, SIZE]")
+    if initializer is not None:
+        (folder / "__init__.py").touch()
+        (folder / "../__init__.py").write_text(initializer)
+    assert score(start("f", file="grading/tasks/rewards.py"), "a", "b").rewards == [[7], [7]]
+
+
+@pytest.fixture
+def timeouts(monkeypatch):
+    """The sizes of the calls that have had the text "loop". They time out at once, without a new process."""
+    ask = pool.Child.ask
+    sizes = []
+
+    def time_out(child, call, name, *arguments):
+        if "loop" in (texts := call.get("arguments", {}).get("completions", ())):
+            sizes.append(len(texts))
+            raise pool.CallFailed(Reason.of("reward_timed_out", name=name, seconds=60))
+        return ask(child, call, name, *arguments)
+
+    monkeypatch.setattr(pool.Child, "ask", time_out)
+    return sizes
+
+
+def test_a_hang_costs_only_its_own_completion_unless_all_calls_hang(start, timeouts):
+    rewards = start("length")
+    for hanging in ([2, 11, 20], range(0, 64, 8), [*range(24), *range(24, 64, 2)], range(64)):
+        timeouts.clear()
+        scores = score(rewards, *("loop" if row in hanging else "a" for row in range(64)), columns=[{}] * 8)
+        assert scores.rewards == [[None if row in hanging else 1] for row in range(64)]
+        assert scores.lost == [(row, 0) for row in hanging]
+    assert timeouts == [64] + [8] * 8 + [1] * process.PROBED_COMPLETIONS
+
+
+def test_a_timeout_ends_the_function_and_its_children(start, tmp_path, monkeypatch):
     now = [0.0]
-    monkeypatch.setattr(process, "time", type("Clock", (), {"monotonic": lambda: now[0]}))
+    monkeypatch.setattr(pool, "time", type("Clock", (), {"monotonic": lambda: now[0]}))
+    monkeypatch.setattr(pool, "MAX_PROCESSES", 1)
     hung = []
 
     def poll():
@@ -188,13 +274,35 @@ def test_hangs_cost_a_bounded_number_of_timeouts(start, tmp_path, monkeypatch):
             hung.append(pids)
             now[0] += 61
 
-    rewards = start("obeys", "length")
-    scores = rewards.score(request("a", "hang", "c", "d"), poll)
+    scores = start("obeys", "length").score(request("a", "hang", "c", "d"), poll)
     assert (scores.rewards, find_code(scores)) == ([[1, 1], [None, 4], [2, 1], [2, 1]], "reward_timed_out")
     assert len(hung) == 3
-    scores = rewards.score(request(*["hang"] * 16), poll)
-    assert (scores.rewards, scores.failures, len(hung)) == ([[None, 4]] * 16, 16, 3 + process.MAX_TIMEOUTS)
     eventually(lambda: all(has_ended(pid) for pids in hung for pid in pids))
+
+
+MEETS = """
+import glob, os, time
+open(f"{os.getpid()}.imported", "x").close()
+assert not os.path.exists("exclusive") or len(glob.glob("*.imported")) == 1
+
+def meets(completions, **_):
+    assert len(completions) == 1
+    open(f"{os.getpid()}.called", "w").close()
+    while len(glob.glob(completions[0])) < 2:
+        time.sleep(0.01)
+    return [os.getpid()]
+"""
+
+
+@pytest.mark.parametrize(("marker", "awaited", "processes"), [("none", "*.called", 2), ("exclusive", "*.imported", 1)])
+def test_a_retry_runs_beside_a_stalled_one_if_it_can(start, tmp_path, monkeypatch, marker, awaited, processes):
+    monkeypatch.setattr(pool, "STALL_FRACTION", 0)
+    (tmp_path / "meets.py").write_text(MEETS)
+    (tmp_path / marker).touch()
+    scores = score(start("meets", file="meets.py"), awaited, awaited)
+    pids = {int(pid) for [pid] in scores.rewards}
+    assert len(pids) == processes
+    eventually(lambda: sum(not has_ended(pid) for pid in pids) == 1)
 
 
 def test_an_aborted_call_leaves_no_stale_reply(start, tmp_path):
@@ -222,9 +330,3 @@ def test_the_child_and_its_children_end_with_a_killed_rank(tmp_path):
         finally:
             rank.send_signal(signal.SIGKILL)
     eventually(lambda: all(map(has_ended, pids)))
-
-
-def test_a_function_is_broken_if_it_fails_and_gives_no_reward_in_a_step():
-    failed = Scores([[None, None, 1]], 1, "why", failed_function=1)
-    assert find_broken_functions([Scores([[None, None, 0]]), failed]) == {1: "why"}
-    assert find_broken_functions([Scores([[None, 0, 0]]), failed]) == {}

@@ -1,9 +1,10 @@
 """Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import chain, takewhile
 
 import msgspec
+import xxhash
 
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.rewards import Scores
@@ -22,6 +23,10 @@ class RewardRecord(msgspec.Struct, frozen=True):
     scores: Scores
     log_probabilities: str
     """The digest of those of the sampler."""
+
+
+RewardRecords = dict[str, RewardRecord]
+"""The batches of a step or an evaluation, by names that identify their tokens. One file holds them."""
 
 
 class ShownCompletion(msgspec.Struct, frozen=True):
@@ -48,7 +53,7 @@ def rewards_folder(job: str) -> str:
 
 
 def locate_rewards(job: str, step: int, name: str) -> str:
-    """Return the key of a `RewardRecord`. `name` identifies the batch and its tokens."""
+    """Return the key of a file of rewards."""
     return f"{_locate_step(job, step)}/{name}.json"
 
 
@@ -58,22 +63,34 @@ def list_reward_keys(storage: Storage, job: str, first: int, last: int) -> list[
     return [*chain.from_iterable(takewhile(bool, listings))]
 
 
-def read_rewards(storage: Storage, key: str) -> Scores | None:
-    """Return the stored scores, if any."""
+def name_records(kind: str, batches: Iterable[str]) -> str:
+    """Return the name of the file that holds exactly these batches."""
+    return f"{kind}-all-{xxhash.xxh3_128_hexdigest(msgspec.json.encode(sorted(batches)))}"
+
+
+def find_scores(storage: Storage, job: str, step: int, kind: str, batches: Collection[str]) -> dict[str, Scores]:
+    """Return the scores of those batches that an earlier attempt at a step has stored."""
+    found: RewardRecords = {}
+    for key in storage.list(_locate_step(job, step)):
+        name = key.rpartition("/")[2].removesuffix(".json")
+        if name.startswith(f"{kind}-all-"):
+            found |= read_records(storage, key) or {}
+        elif name in batches and (data := storage.read(key)):  # release 0.5.0 wrote a file for each batch
+            found[name] = msgspec.json.decode(data, type=RewardRecord)
+    return {name: found[name].scores for name in batches if name in found}
+
+
+def read_records(storage: Storage, key: str) -> RewardRecords | None:
+    """Return a file's records, if it exists."""
     data = storage.read(key)
-    return None if data is None else msgspec.json.decode(data, type=RewardRecord).scores
+    return None if data is None else msgspec.json.decode(data, type=RewardRecords)
 
 
-def put_rewards(storage: Storage, key: str, record: RewardRecord) -> Scores:
-    """Store scores, and return those that count: a rank of an earlier generation may have stored its own."""
-    if storage.put(key, msgspec.json.encode(record)):
-        return record.scores
-    return read_rewards(storage, key) or record.scores
-
-
-def locate_signal(job: str) -> str:
-    """Return the key of an empty object that exists once a step has had an advantage other than zero."""
-    return f"{rewards_folder(job)}/signal"
+def put_records(storage: Storage, key: str, records: RewardRecords) -> RewardRecords:
+    """Store records, and return those that count: a rank of an earlier generation may have stored its own."""
+    if storage.put(key, msgspec.json.encode(records)):
+        return records
+    return read_records(storage, key) or records
 
 
 def put_shown_group(storage: Storage, job: str, group: ShownGroup) -> None:

@@ -3,6 +3,7 @@
 It imports nothing of Muster, so the user's modules may have any name. Requests are pickled, and replies are JSON lines.
 """
 
+import ast
 import importlib.util
 import inspect
 import json
@@ -18,7 +19,7 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
-from importlib.machinery import SourceFileLoader
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -89,23 +90,49 @@ def seed_generators(seed: int) -> None:
 
 
 def import_file(file: Path, seed: int) -> ModuleType:
-    """Import a file in its folder, and under its own name if that is free, where siblings and pickle look for it."""
-    if file.parent != FOLDER:
-        with suppress(ImportError):  # a function that imports it in its first call would miss the seed
-            importlib.import_module("numpy.random")
-        sys.path.insert(0, str(file.parent))
-        os.chdir(file.parent)
+    """Import a file in its folder. Only a file with relative imports runs its packages' `__init__.py`."""
+    if file.parent == FOLDER:
+        return import_path(file, f"muster_{file.stem}")
+    with suppress(ImportError):  # a function that imports it in its first call would miss the seed
+        importlib.import_module("numpy.random")
+    os.chdir(file.parent)
     seed_generators(seed)
-    name = file.stem if file.parent != FOLDER else f"muster_{file.stem}"
+    nodes = ast.walk(ast.parse(file.read_bytes(), str(file)))
+    levels = max((node.level for node in nodes if isinstance(node, ast.ImportFrom)), default=0)
+    top = find_top_package(file, levels)
+    # A package's modules may have the names of installed ones, such as `code`, so their folder comes last.
+    first, last = (top.parent, file.parent) if levels else (file.parent, top.parent)
+    sys.path[:] = [str(first), *sys.path, str(last)]
+    if not levels:
+        return import_path(file, file.stem)
+    package = import_path(top, top.name.replace(".", "_"))
+    name = ".".join([package.__name__, *file.with_suffix("").relative_to(top).parts])
+    return importlib.import_module(name.removesuffix(".__init__"))
+
+
+def find_top_package(file: Path, levels: int) -> Path:
+    """Return the outermost package of a file whose relative imports have this many dots, or else the file."""
+    top = [file, *file.parents][: levels + 1][-1]
+    while top.parent.name.isidentifier() and (top.parent / "__init__.py").is_file():
+        top = top.parent
+    return top
+
+
+def import_path(path: Path, name: str) -> ModuleType:
+    """Import a file or a folder, under this name if it is free, where siblings and pickle look for it."""
     while name in sys.modules:
-        if getattr(sys.modules[name], "__file__", None) == str(file):
-            return sys.modules[name]
+        module = sys.modules[name]
+        if str(path) in (getattr(module, "__file__", None), *getattr(module, "__path__", ())):
+            return module
         name += "_"
-    loader = SourceFileLoader(name, str(file))
-    spec = importlib.util.spec_from_file_location(name, file, loader=loader)
-    assert spec is not None
+    file = path / "__init__.py" if path.is_dir() else path
+    loader = SourceFileLoader(name, str(file)) if file.is_file() else None
+    spec = ModuleSpec(name, loader, origin=str(file))
+    spec.has_location = loader is not None
+    spec.submodule_search_locations = [str(path)] if path.is_dir() else None
     sys.modules[name] = importlib.util.module_from_spec(spec)
-    loader.exec_module(sys.modules[name])
+    if loader is not None:
+        loader.exec_module(sys.modules[name])
     return sys.modules[name]
 
 
@@ -197,7 +224,7 @@ def convert_rewards(result: object, count: int) -> dict[str, Any]:
         raise Mistake("reward_result_length", length=len(result), count=count)
     values = [None if each is None else convert_number(each) for each in result]
     rewards = [each if each is not None and abs(each) <= MAX_REWARD else None for each in values]
-    not_finite = [str(value) for value, reward in zip(values, rewards, strict=True) if value is not reward]
+    not_finite = [(row, str(value)) for row, value in enumerate(values) if value is not rewards[row]]
     return {"rewards": rewards, "not_finite": not_finite}
 
 

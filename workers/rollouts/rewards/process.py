@@ -3,116 +3,68 @@
 The light client's dry run also uses this module, so it needs only the standard library of Python 3.10.
 """
 
-import json
-import pickle
-import queue
-import subprocess
+import random
 import sys
-import threading
-import time
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from workers.common.errors import ProgramError, WorkerError
+from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.rewards import RewardRequest, RewardSource, Scores
 from workers.rollouts.rewards.answers import build_built_in_arguments
-from workers.rollouts.rewards.child import REPLY_PREFIX, SIGNAL_BASE
+from workers.rollouts.rewards.pool import FOLDER, CallFailed, Child, Json, Poll, Pool
 
-FOLDER = Path(__file__).parent
 BUILT_IN = ("exact", "math", "format")
 """Each is the function `score_NAME` of built_in.py."""
 MIN_IMPORT_SECONDS = 300
 """The timeout of the imports, unless that of a call is longer. They may load a model."""
-MAX_TIMEOUTS = 4
-"""The time that one function gets for a batch, with its retries, in timeouts. One bad completion takes three."""
-MAX_RESTARTS = 8
-"""The crashes after which a function is not retried on a batch, since each repeats the imports."""
-POLL_SECONDS = 0.05
-
-
-class CallFailed(WorkerError):
-    """A request to the child has failed. `is_mistake`: the cause is probably the code, whatever the completions."""
-
-    def __init__(self, why: Reason, *, is_mistake: bool = False) -> None:
-        super().__init__(why)
-        self.why = why
-        self.is_mistake = is_mistake
+IMPORT_ATTEMPTS = 3
+PROBED_COMPLETIONS = 16
+"""A function that hangs or crashes on every group, and on this many single completions, has lost the batch."""
 
 
 @dataclass(slots=True)
 class Column:
     """The results of one function on a batch."""
 
+    index: int
     rewards: list[float | None]
-    failures: int
-    error: Reason = NOTHING
+    errors: dict[int, Reason] = field(default_factory=dict)
+    """The latest failure of each completion that has no result yet."""
+    first_error: Reason = NOTHING
+    has_replied: bool = False
+    """Whether any call has ended without a timeout or a crash."""
+    nans: set[int] = field(default_factory=set)
     metrics: list[tuple[str, float]] = field(default_factory=list)
 
+    def add_failure(self, part: range, why: Reason) -> None:
+        """Record a failed call."""
+        self.errors |= dict.fromkeys(part, why)
+        self.first_error = self.first_error or why
 
-class Child:
-    """A running child.py. A thread uses the pipes, because either may block."""
+    def add_reply(self, part: range, reply: Json, name: str) -> None:
+        """Record a call's rewards."""
+        self.rewards[part.start : part.stop] = reply["rewards"]
+        self.metrics += reply["metrics"]
+        self.errors = {row: why for row, why in self.errors.items() if row not in part}
+        for offset, value in reply["not_finite"]:
+            self.errors[part[offset]] = Reason.of("reward_not_finite", name=name, value=value)
+            if value == "nan":
+                self.nans.add(part[offset])
 
-    def __init__(self, environment: Mapping[str, str] | None) -> None:
-        command = [sys.executable, "-u", str(FOLDER / "child.py")]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
-        self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._replies: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        threading.Thread(target=self._relay, name="rewards", daemon=True).start()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the process has not ended."""
-        return self._process.poll() is None
-
-    def ask(self, request: Mapping[str, Any], name: str, timeout: float, poll: Callable[[], None]) -> Any:
-        """Return the reply. Without one, stop the process, so that it cannot answer a later request."""
-        self._requests.put(pickle.dumps(request))
-        deadline = time.monotonic() + timeout
-        try:
-            while True:
-                with suppress(queue.Empty):
-                    return json.loads(self._replies.get(timeout=POLL_SECONDS))
-                poll()
-                if not self.is_running:
-                    raise CallFailed(Reason.of("reward_crashed", name=name, how=self._describe_exit()))
-                if time.monotonic() > deadline:
-                    raise CallFailed(Reason.of("reward_timed_out", name=name, seconds=f"{timeout:.3g}"))
-        except BaseException:
-            self.stop()
-            raise
-
-    def stop(self) -> None:
-        """End the process and its children."""
-        self._requests.put(b"")
-        self._process.terminate()
-        self._process.wait()
-
-    def _describe_exit(self) -> Reason:
-        code = self._process.returncode
-        number = -code if code < 0 else code - SIGNAL_BASE
-        return Reason.of("by_signal", number=number) if number > 0 else Reason.of("by_code", number=code)
-
-    def _relay(self) -> None:
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        with suppress(OSError), self._process.stdin as requests, self._process.stdout as output:  # `ask` sees the exit
-            replies = (line for line in output if line.startswith(REPLY_PREFIX) and line.endswith(b"\n"))
-            while request := self._requests.get():
-                requests.write(request)
-                requests.flush()
-                if reply := next(replies, b""):
-                    self._replies.put(reply.removeprefix(REPLY_PREFIX))
+    def excuse_nans(self, groups: Sequence[range]) -> None:
+        """Take NaN for a whole group as None. In TRL, both mean that a function does not apply to the prompt."""
+        excused = {row for group in groups if self.nans.issuperset(group) for row in group}
+        self.errors = {row: why for row, why in self.errors.items() if row not in excused}
 
 
 class RewardProcess:
-    """Runs a job's reward functions. The child starts with the first request, and again after a hang or a crash.
+    """Runs a job's reward functions. No result depends on earlier requests, unless the functions keep state.
 
     With `has_secrets`, errors omit the text of exceptions, because only the log is masked.
     """
@@ -131,72 +83,87 @@ class RewardProcess:
         self._seed = seed
         self._environment = environment
         self._has_secrets = has_secrets
-        self._child: Child | None = None
-        self._proven: set[int] = set()
-        """The functions that have returned a valid result. Their later mistakes only lose rewards."""
-        self._logging_extra: set[int] = set()
+        self._pool = Pool(self._start_child, timeout)
+        self._logging_extra: set[str] = set()
         """The functions whose calls of `log_extra` have been reported."""
 
-    def score(self, request: RewardRequest, poll: Callable[[], None]) -> Scores:
+    def score(self, request: RewardRequest, poll: Poll) -> Scores:
         """Return the rewards. `poll` is polled meanwhile, and may raise to abort.
 
-        Raises ProgramError if a function cannot be imported or called, or if its first result is invalid.
+        Raises ProgramError if a function cannot be imported, or has the wrong signature or result in the first batch.
         """
-        columns = [self._score_column(index, request, poll) for index in range(len(self._sources))]
+        try:
+            columns = [self._score_column(index, request, poll) for index in range(len(self._sources))]
+        finally:
+            self._pool.shrink(1)
         rewards = [[each.rewards[row] for each in columns] for row in range(len(request.texts))]
         logged = [item for each in columns for item in each.metrics]
         metrics = {name: fmean(value for other, value in logged if other == name) for name in dict(logged)}
-        if not (failures := sum(each.failures for each in columns)):
+        if not (lost := sorted((row, each.index) for each in columns for row in each.errors)):
             return Scores(rewards, metrics=metrics)
-        worst = max(range(len(columns)), key=lambda index: columns[index].failures)
-        error = columns[worst].error
-        return Scores(rewards, failures, str(error), metrics, error.parts, worst)
+        worst = max(columns, key=lambda each: len(each.errors))
+        error = worst.errors[min(worst.errors)]
+        return Scores(rewards, len(lost), str(error), metrics, error.parts, worst.index, lost)
 
     def close(self) -> None:
         """Stop the child, if it runs."""
-        if self._child is not None:
-            self._child.stop()
-            self._child = None
+        self._pool.shrink(0)
 
-    def _score_column(self, index: int, request: RewardRequest, poll: Callable[[], None]) -> Column:
-        """Call a function on the batch. Repeat a failed call for each of its groups, then for each completion."""
+    def _score_column(self, index: int, request: RewardRequest, poll: Poll) -> Column:
+        """Call a function on the batch. Repeat a failed call for each of its groups, then for each completion.
+
+        Groups come first, since a function may compare the completions of one.
+        """
         count = len(request.texts)
-        column = Column([None] * count, failures=count)
-        parts = deque([range(count)])
-        seconds_left = MAX_TIMEOUTS * self._timeout
-        restarts = 0
-        while parts and seconds_left > 0 and restarts < MAX_RESTARTS:
-            poll()
-            part = parts.popleft()
-            try:
-                child = self._start(poll)
-            except CallFailed as failure:
-                column.error = column.error or self._excuse(failure, bool(self._proven))
-                break
-            began = time.monotonic()
-            try:
-                self._call(child, index, request, part, column, min(self._timeout, seconds_left), poll)
-            except CallFailed as failure:
-                why = self._excuse(failure, index in self._proven or not failure.is_mistake or len(part) < count)
-                column.error = column.error or why
-                parts += split_part(part, count // len(request.prompts))
-                restarts += not child.is_running
-            seconds_left -= time.monotonic() - began
-        if column.error:
-            sys.stderr.write(Reason.of("reward_retried", why=column.error, lost=column.failures, count=count) + "\n")
+        column = Column(index, [None] * count)
+        groups = split_part(range(count), count // len(request.prompts))
+        failed = self._score_parts([range(count)], column, request, poll)
+        if failed and len(groups) > 1:
+            failed = self._score_parts(groups, column, request, poll)
+        singles = [single for part in failed if len(part) > 1 for single in split_part(part, 1)]
+        if not column.has_replied:
+            random.Random(0).shuffle(singles)
+            self._score_parts(singles[:PROBED_COMPLETIONS], column, request, poll)
+            singles = singles[PROBED_COMPLETIONS:] if column.has_replied else []
+        self._score_parts(singles, column, request, poll)
+        column.excuse_nans(groups)
+        if why := column.first_error or next(iter(column.errors.values()), None):
+            sys.stderr.write(Reason.of("reward_retried", why=why, lost=len(column.errors), count=count) + "\n")
         return column
 
-    def _excuse(self, failure: CallFailed, is_excused: bool) -> Reason:
-        """Return the cause of a failure that only loses rewards, or raise it as the user's error."""
-        if is_excused:
-            return failure.why
-        self.close()
-        raise ProgramError(failure.why) from None
+    def _score_parts(self, parts: Sequence[range], column: Column, request: RewardRequest, poll: Poll) -> list[range]:
+        """Call a function on each part of a batch, and return the parts on which it has failed."""
+        if not parts:
+            return []
+        source = self._sources[column.index]
+        calls = [self._build_call(column, request, part) for part in parts]
+        replies = self._run_calls(calls, source.label, poll, 1 if request.is_first else IMPORT_ATTEMPTS)
+        failed = []
+        for part, reply in zip(parts, replies, strict=True):
+            column.has_replied |= isinstance(reply, dict)
+            if isinstance(reply, dict) and "error" not in reply:
+                column.add_reply(part, reply, source.label)
+                self._report_extra(reply, source.label)
+                continue
+            failure = self._convert_error(reply, source) if isinstance(reply, dict) else reply
+            is_first_call = request.is_first and not column.first_error
+            if failure.is_mistake and is_first_call:
+                raise ProgramError(failure.why)
+            column.add_failure(part, failure.why)
+            failed.append(part)
+        return failed
 
-    def _start(self, poll: Callable[[], None]) -> Child:
-        if self._child is not None and self._child.is_running:
-            return self._child
-        self.close()
+    def _run_calls(self, calls: Sequence[Json], name: str, poll: Poll, attempts: int) -> list[Json | CallFailed]:
+        """A failed import never only loses rewards, because the weights would depend on when and where ranks start."""
+        poll()
+        try:
+            return self._pool.run(calls, name, poll)
+        except CallFailed as failure:
+            if attempts == 1:
+                raise ProgramError(failure.why) from None
+        return self._run_calls(calls, name, poll, attempts - 1)
+
+    def _start_child(self, poll: Poll) -> Child:
         functions = [locate_function(each) for each in self._sources]
         child = Child(self._environment)
         for source, (file, function) in zip(self._sources, functions, strict=True):
@@ -205,39 +172,26 @@ class RewardProcess:
             if "error" in reply:
                 child.stop()
                 raise self._convert_error(reply, source)
-        self._child = child
         return child
 
-    def _call(  # noqa: PLR0913
-        self,
-        child: Child,
-        index: int,
-        request: RewardRequest,
-        part: range,
-        column: Column,
-        timeout: float,
-        poll: Callable[[], None],
-    ) -> None:
-        source = self._sources[index]
+    def _build_call(self, column: Column, request: RewardRequest, part: range) -> Json:
+        source = self._sources[column.index]
         arguments = build_arguments(request, part)
         if source.file is None:
             by_group = build_built_in_arguments(source, request)
             arguments |= {name: [row[each] for each in _list_groups(request, part)] for name, row in by_group.items()}
-        seed = derive_seed(self._seed, source.label, request.step, request.prompts, request.token_ids, part)
-        state = {"global_step": request.step, "max_steps": request.steps_total, "epoch": request.epoch}
-        call = {"index": index, "arguments": arguments, "state": state, "seed": seed, "is_retry": bool(column.error)}
-        reply = child.ask(call, source.label, timeout, poll)
-        if "error" in reply:
-            raise self._convert_error(reply, source)
-        self._proven.add(index)
-        if reply["has_extra"] and index not in self._logging_extra:
-            self._logging_extra.add(index)
-            sys.stderr.write(Reason.of("reward_extra_dropped", name=source.label) + "\n")
-        column.rewards[part.start : part.stop] = reply["rewards"]
-        column.failures -= len(part) - len(reply["not_finite"])
-        column.metrics += reply["metrics"]
-        if reply["not_finite"] and not column.error:
-            column.error = Reason.of("reward_not_finite", name=source.label, value=reply["not_finite"][0])
+        return {
+            "index": column.index,
+            "arguments": arguments,
+            "state": {"global_step": request.step, "max_steps": request.steps_total, "epoch": request.epoch},
+            "seed": derive_seed(self._seed, source.label, request.step, request.prompts, request.token_ids, part),
+            "is_retry": bool(column.first_error),
+        }
+
+    def _report_extra(self, reply: Json, name: str) -> None:
+        if reply["has_extra"] and name not in self._logging_extra:
+            self._logging_extra.add(name)
+            sys.stderr.write(Reason.of("reward_extra_dropped", name=name) + "\n")
 
     def _convert_error(self, reply: Mapping[str, Any], source: RewardSource) -> CallFailed:
         values = reply["values"]
@@ -245,15 +199,6 @@ class RewardProcess:
             values["exception"] = values["exception"].partition(":")[0]
         why = Reason.of(reply["error"], name=source.label, **values)
         return CallFailed(why, is_mistake=reply["error"] != "reward_raised")
-
-
-def find_broken_functions(scores: Sequence[Scores]) -> dict[int, Reason]:
-    """Return, by index, the failure of each function that has failed in a step and given none of its rewards."""
-    failed = {each.failed_function: Reason(each.error, each.error_parts) for each in reversed(scores)}
-    rows = [row for each in scores for row in each.rewards]
-    return {
-        index: why for index, why in failed.items() if index is not None and all(row[index] is None for row in rows)
-    }
 
 
 def locate_function(source: RewardSource) -> tuple[Path, str]:
@@ -266,11 +211,14 @@ def locate_function(source: RewardSource) -> tuple[Path, str]:
 
 
 def build_arguments(request: RewardRequest, part: range) -> dict[str, list[Any]]:
-    """Return the keyword arguments that have a value for each completion. A record that lacks a column gives None."""
+    """Return the keyword arguments that have a value for each completion. A record that lacks a column gives None.
+
+    Each value is a copy, because functions consume their rows, and pickle would preserve the sharing.
+    """
     groups = _list_groups(request, part)
     names = dict.fromkeys(name for each in request.columns for name in each)
-    arguments = {name: [request.columns[group].get(name) for group in groups] for name in names}
-    prompts = [request.prompts[group] for group in groups]
+    arguments = {name: [deepcopy(request.columns[group].get(name)) for group in groups] for name in names}
+    prompts = [deepcopy(request.prompts[group]) for group in groups]
     completions = [
         text if isinstance(prompt, str) else [{"role": "assistant", "content": text}]
         for prompt, text in zip(prompts, request.texts[part.start : part.stop], strict=True)
@@ -283,10 +231,9 @@ def _list_groups(request: RewardRequest, part: range) -> list[int]:
     return [row * len(request.prompts) // len(request.texts) for row in part]
 
 
-def split_part(part: range, group_size: int) -> list[range]:
-    """Return the parts on which a failed call is repeated. Groups come first, since a function may compare in them."""
-    size = group_size if len(part) > group_size else 1
-    return [range(start, start + size) for start in part[::size]] if len(part) > 1 else []
+def split_part(part: range, size: int) -> list[range]:
+    """Return consecutive parts of this size."""
+    return [range(start, start + size) for start in part[::size]]
 
 
 def derive_seed(*values: object) -> int:
