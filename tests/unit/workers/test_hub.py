@@ -1,12 +1,15 @@
 """Model lookup, revision pinning and the node cache, against a hub on loopback."""
 
+import json
 import re
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
+from safetensors.numpy import save
 
 from service.install.commands import service_environment
 from service.settings import Settings
@@ -24,12 +27,15 @@ from workers.program import Context
 from workers.rank_hooks import RankHooks
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import load_metadata, resolve_metadata
+from workers.weights.pretrained.files import has_safetensors
 from workers.weights.pretrained.hub import ModelSource
-from workers.weights.pretrained.snapshots import HubSnapshot
+from workers.weights.pretrained.snapshots import HubSnapshot, Repository
 
 pytestmark = pytest.mark.slow
 MODEL = "acme/tiny"
 WEIGHTS = "model.safetensors"
+INDEX = "model.safetensors.index.json"
+SHARD = "model-00001-of-00001.safetensors"
 FILES = {"chat_template.jinja": b"t", "config.json": b"{}", WEIGHTS: b"first"}
 UNUSED = {name: name.encode() for name in ("modeling.py", "pytorch_model.bin", "onnx/config.json", "x.safetensors")}
 
@@ -244,6 +250,60 @@ def test_a_sharded_model_needs_all_shards_and_no_second_copy():
     whole = HubSnapshot("", dict.fromkeys([*shards, "consolidated.safetensors"], 1))
     assert (whole.weights, whole.has_all_weights) == (shards, True)
     assert not HubSnapshot("", {shards[0]: 1}).has_all_weights
+
+
+def describe_shards(*names, absent=()):
+    """Return the files of a model in which each shard has one tensor, which is named like the shard."""
+    index = json.dumps({"weight_map": {name: name for name in (*names, *absent)}}).encode()
+    return {INDEX: index} | {name.removeprefix("./"): save({name: np.zeros(2, np.float32)}) for name in names}
+
+
+@pytest.mark.parametrize("names", [(SHARD, "./mtp.safetensors"), ("a/b/c.safetensors",)], ids=["extra", "nested"])
+def test_the_files_that_an_index_names_are_downloaded_and_counted(hub, source, monkeypatch, names):
+    files = describe_shards(*names)
+    hub.push(MODEL, files | {"original/copy.safetensors": b"copy"})
+    assert not has_safetensors(source().fetch(MODEL, weights=False).folder)
+    reports = []
+    monkeypatch.setattr(STARTUP, "handler", reports.append)
+    model = source().fetch(MODEL)
+    assert (set(model.list_tensors()), sorted(hub.downloads)) == (set(names), sorted(files))
+    assert has_safetensors(model.folder)
+    assert Progress("downloading", 0, sum(map(len, files.values())) - len(files[INDEX])) in reports
+    assert source(job="new", HF_HUB_OFFLINE="1").fetch(MODEL) == model
+
+
+def test_a_cache_with_only_the_numbered_shards_is_completed(hub, source, monkeypatch):
+    commit = hub.push(MODEL, describe_shards(SHARD, "mtp.safetensors"))
+    incomplete = HubSnapshot(commit, {INDEX: 1, SHARD: 1})
+    Repository(MODEL, source().access).download(incomplete, [INDEX, SHARD])
+    with pytest.raises(ProgramError, match=pattern("hub_offline")):
+        Repository(MODEL, source(HF_HUB_OFFLINE="1").access).resolve(commit)
+    monkeypatch.setattr(Repository, "resolve", lambda *_: incomplete)  # what 0.5.0 pinned during an outage
+    assert "mtp.safetensors" in source().fetch(MODEL).list_tensors()
+    assert hub.downloads == [INDEX, SHARD, "mtp.safetensors"]
+
+
+def test_an_index_with_an_absent_file_is_refused_before_any_weights_are_downloaded(hub, source):
+    hub.push(MODEL, describe_shards(SHARD, absent=["mtp.safetensors"]))
+    for weights in (False, True):
+        with pytest.raises(ProgramError, match=pattern("hub_shard_missing", files="mtp.safetensors")):
+            source().fetch(MODEL, weights=weights)
+    assert hub.downloads == [INDEX]
+
+
+@pytest.mark.parametrize("name", ["../a.safetensors", "{tmp}/a.safetensors", "a\0.safetensors", "", "model.bin"])
+def test_an_index_may_name_only_weights_inside_the_repository(hub, source, tmp_path, name):
+    access = source().access
+    (folder := access.cache / "models--acme--tiny" / "snapshots" / "c").mkdir(parents=True)
+    (folder / INDEX).write_bytes(describe_shards(absent=[name.format(tmp=tmp_path)])[INDEX])
+    with pytest.raises(ProgramError, match=pattern("hub_shard_name")):
+        Repository(MODEL, access).resolve_shards(HubSnapshot("c", {INDEX: 1}))
+    assert hub.requests == []
+
+
+@pytest.mark.parametrize("name", [WEIGHTS, "weights.safetensors", "adapter_config.json"])
+def test_a_leftover_index_that_is_never_read_selects_nothing(name):
+    assert HubSnapshot("", {INDEX: 1, name: 1}).indexes == []
 
 
 def test_the_operators_setting_overrides_the_environment(hub, tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from workers.common.errors import ProgramError
 from workers.numerics.state import Array
 from workers.weights.dtypes import decode_floats, round_floats
 from workers.weights.formats import LazyTensor
-from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.files import has_safetensors, index_weights
 
 MAX_TENSORS = 24
 SAMPLE_SIZE = 8192
@@ -25,7 +25,7 @@ SAMPLE_SIZE = 8192
 def sample_initial_weights(folder: Path, names: Collection[str]) -> dict[str, bytes]:
     """Return float32 samples of some of a base's weights. The API server may not have the base."""
     try:
-        stored = index_weights([folder]) if names and any(folder.glob("[!.]*.safetensors")) else {}
+        stored = index_weights([folder]) if names and has_safetensors(folder) else {}
     except ProgramError as error:  # a program may load other files than the folder's
         logging.getLogger(__name__).warning("A 16-bit export cannot be compared with the base model: %s", error)
         return {}

@@ -47,13 +47,23 @@ def index_weights(paths: Iterable[Path]) -> dict[str, FileTensor]:
         raise ProgramError(Reason.of("weights_unreadable", path=error.filename, why=error.strerror)) from error
 
 
+def has_safetensors(folder: Path) -> bool:
+    """Return whether a folder has safetensors weights. An index may be present without its shards."""
+    if any(folder.glob("[!.]*.safetensors")):
+        return True
+    indexes = [*folder.glob("[!.]*.safetensors.index.json")]
+    if not (indexes and any(folder.rglob("*.safetensors"))):
+        return False
+    return any((folder / shard).is_file() for index in indexes for shard in set(read_shard_index(index).values()))
+
+
 def _list_tensors(path: Path) -> Iterator[tuple[str, FileTensor]]:
     files = _select_files(path) if path.is_dir() else [path]
     for file in files:
         if file.suffix.lower() != ".json":
             yield from index_file(file).items()
             continue
-        shards = _read_shard_index(file)
+        shards = read_shard_index(file)
         for shard in sorted(set(shards.values())):
             for name, tensor in index_file(file.parent / shard).items():
                 if shards.get(name, shard) == shard:  # the index may select another shard's copy
@@ -69,7 +79,8 @@ def _select_files(folder: Path) -> list[Path]:
     raise ProgramError(Reason.of("weights_no_files", path=folder))
 
 
-def _read_shard_index(path: Path) -> dict[str, str]:
+def read_shard_index(path: Path) -> dict[str, str]:
+    """Return the file of each tensor. Raises ProgramError for an invalid index."""
     data = path.read_bytes()
     refuse_lfs_pointer(path, data)
     try:

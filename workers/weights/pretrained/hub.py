@@ -85,8 +85,11 @@ class ModelSource:
             raise ProgramError(Reason.of("hub_bad_revision", revision=repr(revision)))
         snapshot = self._pin(repository, revision)
         _refuse_adapter(repository.name, snapshot.files, accepts_adapter)
+        shards: list[str] = []
+        if repository.needs_weights:  # also without `weights`, so that submission refuses a wrong index
+            snapshot, shards = repository.resolve_shards(snapshot)
         # Weights come last, so a cached snapshot that has them is complete.
-        folder = repository.download(snapshot, snapshot.metadata + (snapshot.weights if weights else []))
+        folder = repository.download(snapshot, snapshot.metadata + (shards if weights else []))
         if weights:
             repository.download_export_files(snapshot)
         return PretrainedModel(folder, repository.name, snapshot.commit)

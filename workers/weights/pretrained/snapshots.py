@@ -11,16 +11,18 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
 
 from workers.common.errors import HubUnavailable, ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.jobfolder.bundle import BundleError, check_name
+from workers.common.messages.reason import Reason, abridge
 from workers.common.redaction import redact_urls
 from workers.common.wire.hub_access import HubAccess
 from workers.common.wire.progress import STARTUP
+from workers.weights.pretrained.files import FOLDER_PATTERNS, read_shard_index
 
 COMMIT = re.compile(r"[0-9a-f]{40}")
 METADATA_PATTERNS = ("*.json", "*.jinja", "vocab.txt", "merges.txt", "*.model")
@@ -32,6 +34,7 @@ LICENSE_TIMEOUT_SECONDS = 20.0
 NAMED_TEMPLATE = re.compile(r"additional_chat_templates/[^/]+\.jinja")
 WEIGHT_PATTERNS = ("model.safetensors", "model-*-of-*.safetensors", "*.safetensors")
 """The first pattern that matches selects the weights, because some repositories hold several copies."""
+INDEX_PATTERN = "*.safetensors.index.json"
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 PICKLE_PATTERNS = ("pytorch_model*.bin", "adapter_model.bin", "*.pt", "*.pth")
@@ -58,13 +61,20 @@ class HubSnapshot(msgspec.Struct, frozen=True):
 
     @property
     def weights(self) -> list[str]:
-        """The safetensors files of one copy of the weights."""
+        """The safetensors files of one copy of the weights. An index may name further files."""
         patterns = [ADAPTER_WEIGHTS] if ADAPTER_CONFIG in self.files else WEIGHT_PATTERNS
         return next(filter(None, (match_files(self.files, pattern) for pattern in patterns)), [])
 
     @property
+    def indexes(self) -> list[str]:
+        """The shard indexes through which the downloaded folder is read, if any."""
+        names = [] if ADAPTER_CONFIG in self.files else [*self.weights, *match_files(self.files, INDEX_PATTERN)]
+        selected: list[str] = next(filter(None, (match_files(names, pattern) for pattern in FOLDER_PATTERNS)), [])
+        return match_files(selected, INDEX_PATTERN)
+
+    @property
     def has_all_weights(self) -> bool:
-        """Whether there are weights, and no shard is missing."""
+        """Whether there are weights, and no numbered shard is missing."""
         count = SHARD_COUNT.search("".join(self.weights[:1]))
         return len(self.weights) >= (int(count[1]) if count else 1)
 
@@ -77,7 +87,7 @@ def match_files(names: Collection[str], *patterns: str) -> list[str]:
 def check_model_files(model: str, names: Collection[str]) -> None:
     """Raise ProgramError if the only weights are PyTorch pickles, which can run code."""
     pickles = match_files(names, *PICKLE_PATTERNS)
-    if pickles and not match_files(names, "*.safetensors", "*.ckpt"):
+    if pickles and not match_files(names, "*.safetensors", INDEX_PATTERN, "*.ckpt"):
         raise ProgramError(Reason.of("hub_pickle_only", model=model, file=pickles[0]))
 
 
@@ -109,10 +119,25 @@ class Repository:
             raise self._create_error("hub_no_revision", revision)
         if self.needs_weights:
             check_model_files(self.name, snapshot.files)
-            if not snapshot.weights:
+            if not (snapshot.weights or snapshot.indexes):
                 raise self._create_error("hub_no_weights", revision)
         replace(self, needs_weights=True)._record_reference(revision, snapshot.commit)
         return snapshot
+
+    def resolve_shards(self, snapshot: HubSnapshot) -> tuple[HubSnapshot, list[str]]:
+        """Download the indexes, and return a snapshot with the sizes of the weight files, and their names.
+
+        Raises ProgramError if an index names a file that the repository lacks.
+        """
+        self.download(snapshot, snapshot.indexes)
+        shards = self._read_indexes(snapshot)
+        missing = set(self._list_missing(snapshot, shards))
+        if missing - snapshot.files.keys():  # a job may have pinned the files of an incomplete cache
+            snapshot = HubSnapshot(snapshot.commit, self._request(snapshot.commit)["files"])
+        if absent := sorted(missing - snapshot.files.keys()):
+            where = {"model": self.name, "revision": snapshot.commit, "index": ", ".join(snapshot.indexes)}
+            raise ProgramError(Reason.of("hub_shard_missing", files=abridge(absent), **where))
+        return snapshot, sorted({*snapshot.weights, *shards})
 
     def download(self, snapshot: HubSnapshot, names: Sequence[str]) -> Path:
         """Download those of the named files that are not cached, and return the snapshot's folder."""
@@ -151,6 +176,24 @@ class Repository:
         except (HubUnavailable, ProgramError) as error:
             log.warning(Reason.of("hub_no_license", files=", ".join(missing), model=self.name, why=error))
 
+    def _read_indexes(self, snapshot: HubSnapshot) -> list[str]:
+        """Return the files that a snapshot's cached indexes name. Raises ProgramError."""
+        names = []
+        for index in snapshot.indexes:
+            for name in sorted(set(read_shard_index(self._root / "snapshots" / snapshot.commit / index).values())):
+                if not _is_shard_name(name):
+                    raise ProgramError(Reason.of("hub_shard_name", index=index, model=self.name, file=repr(name)))
+                names.append(str(PurePosixPath(name)))
+        return names
+
+    def _is_complete(self, cached: HubSnapshot) -> bool:
+        if not cached.indexes:
+            return cached.has_all_weights
+        try:
+            return not self._list_missing(cached, self._read_indexes(cached))
+        except ProgramError:  # `resolve_shards` reports it; here it would also block a corrected revision
+            return False
+
     def _list_missing(self, snapshot: HubSnapshot, names: Sequence[str]) -> list[str]:
         return [name for name in names if not (self._root / "snapshots" / snapshot.commit / name).is_file()]
 
@@ -162,7 +205,7 @@ class Repository:
             return None
         snapshot = HubSnapshot(commit, {path.name: path.stat().st_size for path in paths})
         has_tokenizer = {"tokenizer.json", "tokenizer_config.json"} <= snapshot.files.keys()
-        return snapshot if snapshot.has_all_weights or (has_tokenizer and not self.needs_weights) else None
+        return snapshot if (has_tokenizer and not self.needs_weights) or self._is_complete(snapshot) else None
 
     def _record_reference(self, revision: str, commit: str) -> None:
         """Record a branch or tag for offline use, unless it already names a usable snapshot and this one is not."""
@@ -205,6 +248,14 @@ class Repository:
         if code != "hub_unavailable":
             return ProgramError(reason)
         return HubUnavailable(reason if self.access.is_mirror else Reason.of("hub_suggest_mirror", why=reason))
+
+
+def _is_shard_name(name: str) -> bool:
+    try:
+        check_name(name)
+    except BundleError:
+        return False
+    return name.lower().endswith(".safetensors")
 
 
 def _run_client(access: HubAccess, arguments: Sequence[str], poll: Callable[[], None]) -> Any:

@@ -11,7 +11,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.files import has_safetensors, index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
 
 HEAD = "lm_head.weight"
@@ -25,7 +25,7 @@ def check_tied_head(folder: Path, config: Mapping[str, Any], overrides: Mapping[
     """Raise ProgramError if tying would discard a stored output head, unless `overrides` decide on the tying."""
     if not _declares_tying(config) or "tie_word_embeddings" in overrides:
         return
-    tensors = index_weights([folder]) if any(folder.glob("[!.]*.safetensors")) else {}
+    tensors = index_weights([folder]) if has_safetensors(folder) else {}
     head = tensors.get(HEAD)
     embedding = next(filter(None, map(tensors.get, EMBEDDINGS)), None)
     if head and embedding and not are_equal(head, embedding):
