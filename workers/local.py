@@ -58,7 +58,7 @@ from workers.host.redactor import Redactor
 from workers.host.telemetry import read_devices
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_rounds
-from workers.weights.huggingface.folder import encode_folder
+from workers.weights.huggingface.folder import check_serving, encode_folder
 from workers.weights.huggingface.metadata import load_metadata
 from workers.weights.reading import read_weights, write_files
 
@@ -408,7 +408,10 @@ def _export_weights(scratch: Path, spec: dict[str, Any]) -> None:
         read_weights(storage, checkpoint).save(scratch / EXPORT_FOLDER)
         return
     for format in metadata.list_formats():
-        write_files(scratch / EXPORT_FOLDER / format, encode_folder(storage, checkpoint, spec, format))
+        warnings = check_serving(metadata, checkpoint, format)
+        write_files(scratch / EXPORT_FOLDER / format, encode_folder(storage, checkpoint, spec, format, None, warnings))
+        for text in warnings:
+            print(f"warning: {EXPORT_FOLDER}/{format}: {text}", file=sys.stderr)
 
 
 def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | None = None) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Browser tests of the job page, without a cluster."""
 
+import json
 import re
 from dataclasses import replace
 
@@ -20,6 +21,7 @@ from tests.unit.api.test_diagnosis import train
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_non_finite_metrics import store_metrics
 from tests.unit.api.test_profiles import end, running
+from tests.unit.workers.test_serving import read_fixture
 from workers.common.storage.profiles import put_part
 from workers.common.storage.replays import complete_report
 from workers.common.wire.activity import Activity
@@ -108,7 +110,7 @@ def test_the_branch_dialog_shows_the_checkpoint_before_it_submits(tabs, tmp_path
 
 
 def test_only_supported_model_formats_have_links(tabs, tmp_path):
-    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "config.json").write_text(json.dumps(read_fixture("deepseek_v3") | {"rope_interleave": False}))
     with tabs.serve(tmp_path) as (bench, url):
         page = tabs.open(bench.user, url)
         job = create_job(bench, HuggingFace(tmp_path, lora_alpha=1), changed=["norm.weight"])
@@ -119,6 +121,7 @@ def test_only_supported_model_formats_have_links(tabs, tmp_path):
             page.get_by_role("link", name="Hugging Face model (.zip)").click()
         assert download.value.suggested_filename == f"job-{job}-hf.zip"
         expect(page.locator("#export-peft")).to_be_hidden()
+        expect(page.locator("#export-warnings")).to_contain_text("rope_interleave")
 
 
 def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tabs, tmp_path):

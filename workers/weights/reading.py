@@ -149,6 +149,12 @@ def explain_errors(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
         raise StorageError(Reason.of("heard_unreadable_weights", why=error)) from error
 
 
+def list_weight_names(checkpoint: Checkpoint) -> set[str]:
+    """Return the names of the main network's weights, without opening a shard."""
+    index = _read_index(checkpoint.manifest)
+    return {origin.name for origin in index.networks[index.main].values()}
+
+
 def _read_index(manifest: Json) -> WeightIndex:
     head = manifest["head"]
     if head.get("networks"):

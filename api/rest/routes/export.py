@@ -35,9 +35,10 @@ from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
 from workers.common.storage.replays import list_reports, summarize_verification
+from workers.common.storage.verifying import find
 from workers.data.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
-from workers.weights.huggingface.folder import check_rounding, encode_folder, measure_folder
+from workers.weights.huggingface.folder import check_rounding, check_serving, encode_folder, measure_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, measure_weights, read_weights
 
@@ -74,7 +75,7 @@ def export(
     """Download a zip with the job's spec, generations, events, epochs, metrics, logs, weights and output files.
 
     The header `Muster-Weights` is `none` if the archive has no weights. `Muster-Warning` reports that `dtype` removes
-    much of what a fine-tuning job has learned.
+    much of what a fine-tuning job has learned, or that vLLM would not serve the folder as it was trained.
     """
     status = jsonable_encoder(back.queries.job(job))
     if format and (ckpt or raw):
@@ -98,6 +99,7 @@ def export(
             entry = require_checkpoint(back, status, checkpoint)
             lock.enter_context(marking_damage(back, job, entry))
             warnings = check_rounding(back.storage, entry, format) if dtype else []
+            warnings += check_serving(load_metadata(back.storage, job), entry, format)
             folder = encode_folder(back.storage, entry, status["spec"], format, dtype, warnings)
             write = partial(_write_folder, folder, measure_folder(back.storage, entry))
         name = "-".join(filter(None, (status["name"], job, format, dtype))) + ".zip"
@@ -117,10 +119,22 @@ def download_logs(job: str, back: Back, rank: Number = None, search: Search = ""
 
 @router.get("/v1/jobs/{job}/export/formats")
 def export_formats(job: str, back: Back) -> Rows:
-    """List the values of `format` that the job's export supports."""
+    """List the values of `format` that the job's export supports.
+
+    An item has `warning` and `warning_parts` if vLLM would not serve that format as it was trained.
+    """
     back.queries.job(job)  # raises for an unknown job
     metadata = load_metadata(back.storage, job)
-    return Rows(items=[{"format": name} for name in metadata.list_formats()] if metadata else [])
+    if metadata is None:
+        return Rows(items=[])
+    entry = find(back.storage, job, None, must_read=lambda piece: False)
+    warnings = {name: check_serving(metadata, entry, name) if entry else [] for name in metadata.list_formats()}
+    return Rows(items=[_describe_format(*item) for item in warnings.items()])
+
+
+def _describe_format(name: ModelFormat, warnings: list[Reason]) -> dict[str, Any]:
+    warning = Reason.all(warnings)
+    return {"format": name, "warning": str(warning), "warning_parts": warning.parts} if warnings else {"format": name}
 
 
 @router.get("/v1/jobs/{job}/weights", response_class=Response, responses=WEIGHTS)
@@ -152,7 +166,7 @@ def weights(
 
 
 def _describe_warnings(warnings: list[Reason]) -> dict[str, str]:
-    return {WARNING_HEADER: " ".join(warnings)} if warnings else {}
+    return {WARNING_HEADER: "; ".join(warnings)} if warnings else {}
 
 
 @contextmanager

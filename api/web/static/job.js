@@ -1,5 +1,6 @@
 // Job page: polls and renders status, ranks, events, logs, metrics and checkpoints.
 
+import { showExportWarnings } from "./export_warnings.js";
 import { fill, words } from "./i18n.js";
 import { attempt, cell, copyText, el, formatNumber, number, patch, poll, request, rows, statusBadge, statusOf, TERMINAL, timestamp, warnIfStale } from "./muster.js";
 import { drawCharts, loadCurves, refreshSources } from "./job_charts.js";
@@ -169,7 +170,9 @@ function checkpointRow(item) {
 async function showExportFormats(checkpoint) {
   if (checkpoint === formatsKey || !byId("export-hf").hidden) return;
   formatsKey = checkpoint;
-  for (const { format } of (await request(`${path}/export/formats`)).items) byId(`export-${format}`).hidden = false;
+  const { items } = await request(`${path}/export/formats`);
+  showExportWarnings(items);
+  for (const { format } of items) byId(`export-${format}`).hidden = false;
   byId("export-bf16").hidden = byId("export-hf").hidden;
 }
 

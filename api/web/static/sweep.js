@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { nameField, renameFields } from "./batch.js";
 import { canChange } from "./caller.js";
+import { showExportWarnings } from "./export_warnings.js";
 import { translateMessage } from "./messages.js";
 import { attempt, cell, confirm, el, formatNumber, number, patch, poll, request, rows, statusBadge, TERMINAL, timestamp } from "./muster.js";
 import { drawSweep, TONES } from "./sweep_charts.js";
@@ -65,6 +66,7 @@ function showWinner({ trials: [best], winner, best_score: score, options }) {
 async function showExports(winner) {
   const formats = await request(`/v1/jobs/${winner}/export/formats`).catch(ignoreDeleted);
   if (!formats) return;
+  showExportWarnings(formats.items);
   const links = [
     [words.sweep_export, "weights"],
     ...formats.items.map(({ format }) => [words[`download_${format}`], `export?format=${format}`]),

@@ -18,6 +18,7 @@ from api.cli.shell import app
 from api.client import Client, MusterError
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import write_chats, write_model
+from tests.unit.workers.test_serving import read_fixture
 from workers.common.errors import ExportError, ProgramError
 from workers.common.messages.reason import kind_of
 from workers.common.storage.checkpoint import Save, Saver
@@ -400,6 +401,24 @@ def test_an_export_declares_the_mtp_layers_that_it_has(bench, client, base, tmp_
     np.testing.assert_equal(load_file(folder / "model.safetensors"), expected)
     assert read_json(folder, "config")["num_nextn_predict_layers"] == len(kept)
     assert measure_folder(bench.storage, find(bench.storage, job, 5)) >= sum(x.nbytes for x in expected.values())
+
+
+def test_an_adapter_that_is_not_served_has_a_warning_in_every_interface(bench, client, base, tmp_path, monkeypatch):
+    monkeypatch.setattr("api.cli.read.connect", lambda: client)
+    (base.folder / "config.json").write_text(json.dumps(read_fixture("deepseek_v3")))
+    own = {name.replace("0.q", "model.layers.0.self_attn.kv_b_proj"): value for name, value in TENSORS.items()}
+    job = create_job(bench, HuggingFace(base, lora_alpha=3), names=own)
+    save(bench, job, 5, own, {name: {"name": name} for name in own})
+    with pytest.warns(UserWarning, match=pattern("vllm_latent_adapter", names="kv_b_proj")):
+        client.export_model(job, tmp_path / "sdk", "peft")
+    [warning] = read_json(tmp_path / "sdk", "muster")["warnings"]
+    assert warning in CliRunner().invoke(app, ["export", job, str(tmp_path / "cli"), "--format", "peft"]).output
+    listed = bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"][1]
+    assert (listed["warning"], listed["warning_parts"]["kind"]) == (warning, "export_adapter_not_served")
+
+    client.export_model(job, tmp_path / "hf")
+    assert read_json(tmp_path / "hf", "muster")["warnings"] == []
+    assert read_json(tmp_path / "hf", "config")["topk_method"] == "noaux_tc", "the stored configuration lacks it"
 
 
 def test_the_count_of_mtp_layers_is_corrected_without_refusing_an_adapter(base):

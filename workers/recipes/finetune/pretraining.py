@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from .models import FAMILIES, merge_config, read_config
 from .models.config import PREDICTION_LAYERS, Config
+from .models.deepseek_v3 import list_implied_fields
 from .models.family import Family
 from .objectives.objective import Model
 from .options import require, require_integer
@@ -67,7 +68,7 @@ def describe_new_model(
     overrides = {name: values[name] for name in params.config if name in values} if given else {}
     family, config = read_config(values, replace(params, config=overrides))
     _check_loadable(family, config)
-    return family, config, values | _list_derived_fields(values, family, config)
+    return family, config, values | _list_derived_fields(values, family, config) | list_implied_fields(config)
 
 
 def _check_loadable(family: Family, config: Config) -> None:

@@ -25,6 +25,7 @@ class HuggingFace:
     - `modules_to_save` are modules that are trained in full beside LoRA, such as lm_head. An adapter includes them.
     - `eval_prompts` is the path of a file of prompts, which the exported model answers at each evaluation.
       The job page shows the answers if the job's `params` have `eval_prompts`.
+    - `system` and `chat_template_kwargs` are those of `ctx.text_dataset`. The export records them for generation.
     """
 
     base: Any
@@ -37,6 +38,8 @@ class HuggingFace:
     eval_prompts: str | Path | None = None
     tokenizer: Any = None
     lora_dropout: float = 0.0
+    system: str | None = None
+    chat_template_kwargs: Mapping[str, Any] | None = None
 
     def locate_base(self) -> tuple[Path, str, str | None]:
         """Return the folder, name and revision of the base model."""

@@ -17,9 +17,10 @@ from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_ada
 from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata
 from workers.weights.huggingface.multimodal import is_multimodal
 from workers.weights.huggingface.rounding import estimate_kept_fraction
+from workers.weights.huggingface.serving import adapt_config, check_adapter, check_model
 from workers.weights.huggingface.special_tokens import align_special_tokens
 from workers.weights.pretrained.fp8 import drop_quantization
-from workers.weights.reading import explain_errors, hash_weights, measure_weights, read_weights
+from workers.weights.reading import explain_errors, hash_weights, list_weight_names, measure_weights, read_weights
 
 FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
 """An adapter folder has no config.json, so that transformers fails without peft instead of ignoring the adapter."""
@@ -48,7 +49,7 @@ def encode_folder(
     convert = _build_adapter if format == "peft" else _build_model
     tensors, config = convert(weights.open_cell(weights.index.networks[weights.index.main]), metadata)
     if format == "hf":
-        config = _set_dtype(_drop_remote_code(drop_quantization(config)), cast_weights(tensors, dtype))
+        config = _set_dtype(adapt_config(_drop_remote_code(drop_quantization(config))), cast_weights(tensors, dtype))
         tables = {name: tensors[source] for name, source in metadata.shared_tables.items()}
         tensors = {**open_copies(storage, job, metadata.copied), **tables, **tensors}
     config_name, weights_name = FILE_NAMES[format]
@@ -59,6 +60,16 @@ def encode_folder(
     kept = {name: tensor for name, tensor in tensors.items() if name.endswith(UNROUNDED)}
     files[weights_name] = explain_errors(encode_safetensors({**cast_weights(tensors, dtype), **kept}, {"format": "pt"}))
     return files | {"muster.json": _encode_record(storage, checkpoint, spec, metadata, warnings)}
+
+
+def check_serving(metadata: ModelMetadata | None, checkpoint: Checkpoint, format: ModelFormat) -> list[Reason]:
+    """Return warnings if vLLM would refuse an export, or serve another model than was trained."""
+    if metadata is None:
+        return []
+    warnings = check_adapter(metadata, list_weight_names(checkpoint)) if format == "peft" else []
+    if metadata.chat:
+        warnings.append(Reason.of("export_chat_settings", names=", ".join(metadata.chat)))
+    return warnings + check_model(metadata.config)
 
 
 def check_rounding(storage: Storage, checkpoint: Checkpoint, format: ModelFormat | None) -> list[Reason]:
@@ -101,6 +112,7 @@ def _encode_record(
         DECAY_KEY: checkpoint.manifest["head"].get(DECAY_KEY),
         "base": {"name": metadata.base, "revision": metadata.revision},
         "data_digest": metadata.data_digest,
+        **metadata.chat,
         "weights_sha256": hash_weights(storage, checkpoint),
         "verification": {name: verification[name] for name in ("outcome", "ranges")},  # its text may name nodes
         "warnings": list(warnings),

@@ -25,7 +25,7 @@ from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import Alpha, find_modules, map_saved_weights
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, is_multimodal
 from workers.weights.huggingface.rounding import sample_initial_weights
-from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.files import has_safetensors, index_weights
 from workers.weights.pretrained.snapshots import CODE_PATTERNS, LICENSE_PATTERNS
 from workers.weights.pretrained.tying import HEAD, check_tied_head
 
@@ -85,6 +85,8 @@ class ModelMetadata:
     lora_dropout: float = 0.0
     shared_tables: dict[str, str] = field(default_factory=dict)
     """Further names under which a model export repeats its embedding or output head, with the name of that weight."""
+    chat: Json = field(default_factory=dict)
+    """The `system` and `chat_template_kwargs` of training, where they were set."""
 
     def list_formats(self) -> list[ModelFormat]:
         """Return the formats in which the model can be exported."""
@@ -147,7 +149,7 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     files = _build_generation_config(folder, config, declared.stop_tokens)
     files |= _build_tokenizer_files(folder, declared.chat_template, has_base=True)
     metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules)
-    metadata = replace(metadata, lora_dropout=_check_dropout(declared.lora_dropout))
+    metadata = replace(metadata, lora_dropout=_check_dropout(declared.lora_dropout), chat=_select_chat(declared))
     return PendingMetadata(_complete_model(metadata, declared, names), folder, changed=tuple(changed))
 
 
@@ -158,7 +160,7 @@ def _complete_model(metadata: ModelMetadata, declared: HuggingFace, names: Colle
     if not (may_predict or is_multimodal(names)):
         return metadata
     folder = None if declared.base is None else declared.locate_base()[0]
-    stored = index_weights([folder]) if folder and any(folder.glob("[!.]*.safetensors")) else {}
+    stored = index_weights([folder]) if folder and has_safetensors(folder) else {}
     if is_multimodal(names):
         return replace(metadata, copied=select_copies(stored, COPIED_PREFIXES, names))
     layers = prediction.select_layers(config, declared.config, [*names, *stored])
@@ -179,8 +181,13 @@ def _resolve_without_base(
         if not any((folder / name).is_file() for name in TOKENIZER_FILES):
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
         files |= _build_tokenizer_files(folder, declared.chat_template, has_base=False)
-    metadata = ModelMetadata("", None, config, digest, alpha, ("config",), files)
+    metadata = ModelMetadata("", None, config, digest, alpha, ("config",), files, chat=_select_chat(declared))
     return PendingMetadata(_complete_model(metadata, declared, names), folder)
+
+
+def _select_chat(declared: HuggingFace) -> Json:
+    chat = {"system": declared.system, "chat_template_kwargs": dict(declared.chat_template_kwargs or {})}
+    return {name: value for name, value in chat.items() if value}
 
 
 def _resolve_alpha(alpha: Alpha | None, modules: Sequence[str]) -> float | dict[str, float] | None:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ..options import read_number, require, require_integer
-from .config import PREDICTION_LAYERS, ExpertsConfig, LatentConfig, SigmoidRouting
+from .config import PREDICTION_LAYERS, Config, ExpertsConfig, LatentConfig, SigmoidRouting
 from .family import Family
 from .rope_config import collect_rope
 
@@ -75,6 +75,16 @@ def read_routing(config: Mapping[str, Any], count: int) -> SigmoidRouting:
     require(top_groups <= groups, "config.json: topk_group", top_groups, f"at most {groups}, the value of n_group")
     scale = read_number("config.json: routed_scaling_factor", config.get("routed_scaling_factor"))
     return SigmoidRouting(groups, top_groups, scale)
+
+
+def list_implied_fields(config: Config) -> dict[str, Any]:
+    """Return the fields of a model with sigmoid routing that transformers implies, but vLLM reads from config.json."""
+    if not (config.experts and config.experts.routing):
+        return {}
+    if not config.latent:
+        return {"head_dim": config.head_dim}
+    count = config.num_hidden_layers
+    return FIXED | {"first_k_dense_replace": min(config.experts.layers, default=count)}
 
 
 FAMILY = Family(
