@@ -8,6 +8,8 @@ from workers.recipes.finetune.settings import MLP, Params
 STATE_BYTES = 12
 """Per trained parameter: the weight and the two moments of AdamW, in float32."""
 HALF_DTYPES = ("bfloat16", "float16")
+ROUTED = "experts."
+"""The prefix of a routed expert's projections."""
 Shape = tuple[int, int]
 
 
@@ -25,7 +27,8 @@ def estimate_checkpoint(config: Config, params: Params, parameters: int, executi
     hidden = config.hidden_size
     if params.lora:
         unfrozen = config.vocab_size * hidden if params.lora_head else 0
-        targets = select_lora_targets(config, params)
+        routed = select_lora_targets(config, params, is_routed=True)
+        targets = {*select_lora_targets(config, params), *(ROUTED + name for name in routed)}
         added = sum(params.lora * sum(shape) for name, shape in projections if name in targets)
     else:
         unfrozen = sum(rows * columns for _, (rows, columns) in projections) + config.prediction_layers * 2 * hidden**2
@@ -49,10 +52,9 @@ def _list_mlp_widths(config: Config, index: int) -> Iterator[tuple[str, int]]:
     if not experts or index not in experts.layers:
         widths = [config.intermediate_size]
     else:
-        widths = [experts.width] * experts.count
+        widths = [experts.shared_width] if experts.shared_width else []
         yield "gate", experts.count
-        if experts.shared_width:
-            widths.append(experts.shared_width)
+        yield from ((ROUTED + name, experts.width) for name in MLP * experts.count)
         if experts.shared_width and not experts.routing:
             yield "shared_expert_gate", 1
     factors = {"gate_up_proj": 2, "down_proj": 1} if config.fuses_gate_up else dict.fromkeys(MLP, 1)

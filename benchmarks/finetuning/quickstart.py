@@ -19,6 +19,7 @@ from benchmarks.report import Report, format_runs, median
 from benchmarks.service import Service, run_cli, running
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import read_lineage, select_valid_checkpoints
+from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
 from workers.recipes.finetune.settings import read_params
 from workers.text.packing import select_training, select_validation
 
@@ -84,7 +85,7 @@ def list_trl_arguments(workload: Workload, ranks: int) -> list[str]:
     selectors = {"train": select_training, "validation": select_validation}
     split = {name: [chats[i] for i in select(len(chats), params.validation)] for name, select in selectors.items()}
     (path := workload.scratch / "chats.json").write_text(json.dumps(split), "utf-8")
-    lora = {"r": params.lora, "lora_alpha": params.lora_alpha, "target_modules": params.lora_targets}
+    lora = {"r": params.lora, "lora_alpha": params.lora_alpha, "target_modules": QUERIES_AND_VALUES}
     settings = {
         "num_train_epochs": spec["epochs"],
         "per_device_train_batch_size": spec["global_batch_size"] // ranks,

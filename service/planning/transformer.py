@@ -144,7 +144,7 @@ class Transformer:
     predictors: int = 0
     """How many of the `layers` predict further tokens. Each also has a projection, three norms and its own logits."""
     lora: int = 0
-    """The rank of adapters on the queries and values, which are all that is trained; 0: full training."""
+    """The rank of adapters on the default targets, which are all that is trained; 0: full training."""
     rollout_batch_size: int = 0
     """Sequences that a replica generates together, in on-policy training."""
 
@@ -193,12 +193,11 @@ class Transformer:
         return self._count_attention() + self.hidden * max(experts, dense)
 
     @property
-    def adapter(self) -> int:
-        """Number of LoRA parameters in a layer with softmax attention."""
-        if latent := self.latent:
-            inputs = (latent.query_rank or self.hidden) + latent.rank
-            outputs = self.heads * (2 * latent.plain_dim + latent.rotary_dim + latent.value_dim)
-            return self.lora * (inputs + outputs)
+    def adapter(self) -> float:
+        """Mean number of LoRA parameters in a layer with softmax attention."""
+        if self.latent:  # the targets are the dense MLP or the shared expert
+            inner = (1 - self.sparse_share) * self.inner + self.sparse_share * self.experts.shared_inner
+            return 3 * self.lora * (self.hidden + inner)
         queries = 2 * self.heads if self.output_gate else self.heads
         return self.lora * (2 * self.hidden + self.head * (queries + self.groups))
 

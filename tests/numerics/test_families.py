@@ -7,6 +7,7 @@ A test's id is the seed of its draw. To replay draw 123:
 
 import json
 import shutil
+from itertools import count
 
 import numpy as np
 import pytest
@@ -62,6 +63,31 @@ def check_draw(reference, seed, folder, tolerance=TOLERANCE, **spec):
 @draw_seeds(select_covering_seeds(session_seed(), 4))
 def test_draws_match_transformers(reference, tmp_path, seed):
     check_draw(reference, seed, tmp_path)
+
+
+def find_eager_seed(is_wanted):
+    draws = map(make_draw, count())
+    return next(
+        draw.seed for draw in draws if draw.ranks == 1 and draw.spec["execution"] == "eager" and is_wanted(draw)
+    )
+
+
+def has_default_targets_in_both_mlps(draw):
+    has_both = 0 < draw.config.get("first_k_dense_replace", 0) < draw.config["num_hidden_layers"]
+    return has_both and draw.params.get("lora_targets", ()) is None and "frozen_layers" not in draw.params
+
+
+def test_the_default_adapter_of_latent_attention_matches_peft(reference, tmp_path):
+    check_draw(reference, find_eager_seed(has_default_targets_in_both_mlps), tmp_path)
+    config = json.loads((tmp_path / "peft" / "adapter_config.json").read_text())
+    expected = {f"mlp.{parent}{name}_proj" for parent in ("", "shared_experts.") for name in ("gate", "up", "down")}
+    assert {name.split(".", 3)[3] for name in config["target_modules"]} == expected
+    assert "target_parameters" not in config
+
+
+def test_telechat3_is_exported_as_a_llama_with_the_same_logits(reference, tmp_path):
+    check_draw(reference, find_eager_seed(lambda draw: draw.config["model_type"] == "telechat3"), tmp_path)
+    assert json.loads((tmp_path / "hf" / "config.json").read_text())["model_type"] == "llama"
 
 
 @pytest.mark.endurance

@@ -11,6 +11,7 @@ from fastapi import APIRouter
 from api.finetune.devices import Choice, check_precision, choose_device, explain_rank_count, keep_device
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.kept_checkpoints import explain_planned_size
+from api.finetune.lora_targets import inherit_lora_targets
 from api.finetune.memory import check_npu_memory, find_npu_memory
 from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
@@ -39,6 +40,7 @@ from api.rest.routes.submit import (
     submit_draft,
 )
 from api.rest.schemas import Submitted
+from service.admission.submission import read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
 from workers.common.errors import CannotIsolate
@@ -199,6 +201,7 @@ def _complete_spec(
 
 def _keep_choices(request: RecipeRequest, spec: Json, job: str, back: Backend) -> Choice:
     earlier = back.queries.job(job)["spec"]
+    spec = inherit_lora_targets(spec, earlier, read_bundle(earlier["bundle"], back))
     return keep_device(request, keep_micro_batch(request, spec, earlier), job, earlier)
 
 

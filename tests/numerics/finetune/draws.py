@@ -30,7 +30,8 @@ TEXT_VOCABULARY = 264
 TEMPLATE_TOKENS = 21
 MAX_PROMPT = 8
 LORA_TARGETS = (["all-linear"], ["all-linear"], ["q_proj", "k_proj", "down_proj"], ["gate_proj", "up_proj"])
-LATENT_TARGETS = (["all-linear"], ["all-linear"], ["q_proj", "v_proj"], ["kv_a_proj_with_mqa", "o_proj", "down_proj"])
+LATENT_TARGETS = (["all-linear"], None, ["q_proj", "v_proj"], ["kv_a_proj_with_mqa", "o_proj", "down_proj"])
+"""None is the default, and `v_proj` beside `q_proj` means `kv_b_proj`."""
 FUSED_TARGETS = (["all-linear"], ["gate_up_proj", "k_proj"])
 COVERED = {"compiled", "lora", "full", "several ranks", "blockwise", "packing", "experts", "linear attention"}
 COVERED |= {"latent attention", "multi-token prediction"}

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..options import require, require_choice, require_integer
-from ..settings import BIAS_UPDATE_RATE, MTP_LOSS_WEIGHT, Params
+from ..settings import BIAS_UPDATE_RATE, MLP, MTP_LOSS_WEIGHT, Params
 
 # The values in `layer_types`.
 FULL = "full_attention"
@@ -14,6 +14,8 @@ LINEAR = "linear_attention"
 LAYER_SELECTORS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """Fields that select the sliding-window layers unless config.json has `layer_types`."""
 PREDICTION_LAYERS = "num_nextn_predict_layers"
+QUERIES_AND_VALUES = ("q_proj", "v_proj")
+"""The default LoRA targets of peft."""
 Window = tuple[Any, Container[int]]
 """The size of the sliding window or None, and the layers that use it unless config.json has `layer_types`."""
 
@@ -136,9 +138,17 @@ class Config:
     """All fields, including those that only one family has."""
 
 
-def select_lora_targets(config: Config, params: Params) -> Sequence[str]:
-    """Return the projections that get an adapter. The default is those that give the queries and the values."""
-    if config.latent and params.lora_targets == Params.lora_targets:
+def select_lora_targets(config: Config, params: Params, *, is_routed: bool = False) -> Sequence[str]:
+    """Return the projections that get an adapter, in a routed expert or elsewhere.
+
+    vllm-ascend applies no adapter of latent attention, so the default of such a model is the MLPs that get every token.
+    """
+    if not params.lora:
+        return ()
+    if not params.lora_targets:
+        default = MLP if config.latent else QUERIES_AND_VALUES
+        return () if is_routed else default
+    if config.latent and params.lora_targets == QUERIES_AND_VALUES:
         return "q_proj" if config.latent.query_rank is None else "q_b_proj", "kv_b_proj"
     return params.lora_targets
 

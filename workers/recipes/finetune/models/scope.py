@@ -200,7 +200,8 @@ class Scope:
         """Return the rank of a projection's adapter, or 0 if it has none."""
         if self.params.adapter:
             return int(self.extension.ranks.get(self.prefix + name, 0))
-        is_target = name.rpartition(".")[2] in select_lora_targets(self.config, self.params)
+        targets = select_lora_targets(self.config, self.params, is_routed=self.prefix.endswith(".experts."))
+        is_target = name.rpartition(".")[2] in targets
         return self.params.lora if is_target and not self.is_frozen else 0
 
     def find_scale(self, name: str) -> float:
