@@ -65,7 +65,7 @@ from .responses import (
     Strike,
     Submission,
 )
-from .reward_files import REWARD_FOLDER, locate_rewards, try_rewards
+from .reward_files import REWARD_FOLDER, locate_rewards, name_cloned_rewards, try_rewards
 from .sdk.autoscaling import Autoscaling, AutoscalingMethods, WorkerGroup, WorkerInstance
 from .sdk.branches import BranchMethods
 from .sdk.cleanup import (
@@ -408,9 +408,11 @@ class Client(
     def clone(self, job: str, changes: Json, dry_run: bool = False, progress: UploadProgress | None = None) -> Any:
         """Resubmit a job's spec with top-level fields replaced by `changes`. None resets a field to its default.
 
-        Paths in `data` are uploaded as by `upload_data`, except with `dry_run`.
+        Paths in `data` are uploaded as by `upload_data`, except with `dry_run`. New reward files with relative
+        paths in `params` are uploaded as by `finetune`.
         """
         route = f"{_job_path(job)}/clone"
+        changes = self._upload_cloned_rewards(job, changes, progress)
         if changes.get("data"):
             paths, digests = parse_data_field(changes["data"], Path())
             sources = open_sources(paths)
@@ -419,6 +421,18 @@ class Client(
                 self._call("POST", route, json=changes, params={"dry_run": True})  # fail before a long upload
                 changes["data"] = digests | self._upload_sources(sources, progress)
         return self._post_idempotent(route, json=changes, params={"dry_run": dry_run})
+
+    def _upload_cloned_rewards(self, job: str, changes: Json, progress: UploadProgress | None) -> Json:
+        params = changes.get("params")
+        if not (isinstance(params, dict) and params.get("objective") == "grpo" and params.get("reward")):
+            return changes
+        source = self.job(job)["spec"]
+        local, digests = parse_data_field(changes.get("data", source.get("data")), Path())
+        paths, rewards = name_cloned_rewards(params, source, [*local, *digests])
+        if not paths:
+            return changes
+        data = {**local, **digests, **self.upload_data(paths, progress)}
+        return changes | {"params": params | {"reward": rewards}, "data": data}
 
     def jobs(
         self, limit: int = 100, *, team: str | None = None, owner: str | None = None, **filters: Any

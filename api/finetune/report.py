@@ -79,6 +79,8 @@ class SampleCompletion(BaseModel):
 
     text: str
     token_ids: list[int]
+    is_right: bool | None = None
+    """Whether its answer is the expected one. Null if it has no answer, or the record has none."""
     rewards: dict[str, float | None] = {}
     """By the function's name. Empty in a response, because the service runs no reward function."""
 
@@ -89,7 +91,11 @@ class RewardTest(BaseModel):
     prompt: list[dict[str, Any]] | str
     columns: dict[str, Any]
     completions: list[SampleCompletion]
-    """The record's answer, if it has one, and wrong completions."""
+    """A right and a wrong answer in the form that the prompt asks for, and completions without an answer."""
+    answer_column: str | None = None
+    """The column of the expected answer."""
+    opens_reasoning: bool = False
+    """Whether the rendered prompt ends with `<think>`."""
     errors: list[Message] = []
 
 

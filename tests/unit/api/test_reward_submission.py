@@ -9,6 +9,7 @@ import pytest
 
 from api import client
 from api.finetune.request import FinetuneRequest, build_spec
+from api.finetune.sample_completions import mark_answer
 from api.finetune_options import name_inputs
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import write_model
@@ -127,8 +128,10 @@ def test_a_dry_run_shows_a_prompt_and_each_rewards_result():
 
 
 def test_a_dry_run_warns_of_each_reward_whose_values_are_equal():
-    result = run_dry(f"{GRPO} --reward exact,format")
-    assert (result.exit_code, has_code(result.output, "reward_equal_values", name="format", value=0.0)) == (0, True)
+    write_files({"own.py": "def f(completions, **_): return [0] * len(completions)"})
+    result = run_dry(f"{GRPO} --reward exact,format,own.py:f")
+    assert (result.exit_code, has_code(result.output, "reward_equal_values", name="own.py:f", value=0.0)) == (0, True)
+    assert not has_code(result.output, "reward_equal_values", name="format")
     assert not has_code(result.output, "reward_equal_values", name="exact")
 
 
@@ -150,4 +153,94 @@ def test_the_service_submits_the_rewards_files_and_runs_none(sdk, monkeypatch): 
     assert not Path("pids").exists()
     monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 1 << 20)
     test = sdk.finetune("base", "prompts.jsonl", **options, dry_run=True)["preview"]["reward_test"]
-    assert [each["rewards"] for each in test["completions"]] == [{"correct": 2}, {"correct": 0}, {"correct": 0}]
+    assert [each["rewards"] for each in test["completions"]] == [{"correct": 2}] + 3 * [{"correct": 0}]
+
+
+def preview_record(record, options):
+    """Return a dry run's reward test, and the codes of its notes on rewards and answers."""
+    write_files({"prompts.jsonl": 4 * (json.dumps(record) + "\n")})
+    result = run_dry(f"{GRPO} --validation 0 --json --reward {options}")
+    assert result.exit_code == 0, result.output
+    preview = json.loads(result.stdout)["preview"]
+    codes = {note["parts"]["kind"] for note in preview["notes"]}
+    return preview["reward_test"], {code for code in codes if code.startswith(("reward", "answers_"))}
+
+
+@pytest.mark.parametrize(
+    ("prompt", "text"),
+    [
+        ('Give the number after "####".', "#### 7"),
+        ("#### Task\nQuestion: 3+4?\nAnswer:", "7"),
+        ("The result is <5 or not. Check <solution> below.", "7"),
+        ("End in the form Answer: $Answer.", "Answer: 7"),
+        (r"Last line: Answer: \boxed{$Answer}", r"Answer: \boxed{7}"),
+        ("Use <SOLUTION></SOLUTION>.", "<SOLUTION>7</SOLUTION>"),
+        ('Reply as {"answer": ...}', '{"answer": "7"}'),
+        ("请以“答案是”开头给出结果", "答案是 7"),
+    ],
+)
+def test_a_sample_answer_has_the_form_that_the_prompt_asks_for(prompt, text):
+    assert mark_answer("7", prompt) == text
+
+
+@pytest.mark.parametrize(
+    ("fields", "options", "column", "right"),
+    [
+        ({}, "", "answer", "13"),
+        ({"solution": "12"}, "", "solution", "12"),
+        ({"answer": "1", "solution": [True, False], "reward_model": {"ground_truth": 12.0}}, "", "ground_truth", "12"),
+        ({"ground_truth": "1", "gold": ["12", "23"]}, "--rename-columns gold=answer", "answer", "12"),
+    ],
+)
+def test_a_dry_run_grades_against_the_column_of_the_truth(fields, options, column, right):
+    messages = [{"role": "user", "content": "5+7?"}, {"role": "assistant", "content": "13"}]
+    test, codes = preview_record({"messages": messages} | fields, f"exact {options}")
+    assert (test["answer_column"], test["completions"][0]["text"], codes) == (column, right, {"rewards_prefer_right"})
+
+
+def test_a_dry_run_closes_the_reasoning_that_the_prompt_opens():
+    test, codes = preview_record({"prompt": r"5+7? Use \boxed{}. <think>", "answer": "12"}, "math,format")
+    assert [[*each["rewards"].values()] for each in test["completions"]] == [[1, 1], [0, 1], [0, 0], [0, 0]]
+    assert codes == {"rewards_prefer_right"}
+
+
+@pytest.mark.parametrize(
+    ("question", "answer", "options", "code"),
+    [
+        ('End with "Result: N".', "12", "exact", "reward_misses_answer"),
+        ("?", "12", "exact --reward-weights=-1", "rewards_ignore_right"),
+        ("?", "12", "math", "answers_not_requested"),
+        ("?", "012", "exact", "answers_padded"),
+        ("?", '["a", "b"]', "exact", "answers_serialized"),
+        ("?", "We add one more. " * 12, "exact", "answers_unmarked"),
+        ("?", {"target": 6, "numbers": [2, 3]}, "exact", "answers_unreadable"),
+    ],
+)
+def test_a_dry_run_warns_if_right_answers_may_gain_nothing(question, answer, options, code):
+    assert code in preview_record({"question": question, "answer": answer}, options)[1]
+
+
+@pytest.mark.parametrize("module", ["..utils", "grading.utils"])
+def test_a_reward_file_brings_what_it_needs_of_its_package(module):
+    needed = {"__init__.py": "from . import version", "version.py": "", "tasks/__init__.py": ""}
+    needed |= {"tasks/r.py": f"from {module} import f", "utils/__init__.py": "from grading.utils.sizes import f"}
+    needed["utils/sizes.py"] = "def f(completions, **_): return [len(each[0]['content']) for each in completions]"
+    write_files({f"src/grading/{name}": text for name, text in (needed | {"tasks/alone.py": ""}).items()})
+    paths, _ = name_inputs([], {"reward": "src/grading/tasks/r.py:f,src/grading/tasks/alone.py:f"})
+    assert paths.keys() == {"reward-code-2/alone.py", *(f"reward-code/grading/{name}" for name in needed)}
+    test, _ = preview_record({"question": "?"}, "src/grading/tasks/r.py:f")
+    assert [each["rewards"] for each in test["completions"]] == [{"f": 14}, {"f": 0}]
+
+
+def test_a_clone_uploads_its_new_reward_files(sdk):  # noqa: F811
+    first = sdk.finetune("base", "prompts.jsonl", objective="grpo", reward="code/settings.py:correct")
+    params = first["spec"]["params"]
+    write_files({"code/data/bonus.txt": "3"})
+    changes = {"params": params | {"reward": [*params["reward"], "exact", "code/settings.py:divides"]}}
+    for is_dry_run in (True, False):
+        spec = sdk.clone(first["id"], changes, is_dry_run)["spec"]
+        assert spec["params"]["reward"] == [*params["reward"], "exact", "reward-code-2/settings.py:divides"]
+        assert spec["data"].items() > first["spec"]["data"].items()
+        assert spec["data"]["reward-code-2/data/bonus.txt"] != spec["data"]["reward-code/data/bonus.txt"]
+    with pytest.raises(client.MusterError, match=pattern("reward_not_cloned", file="absent.py")):
+        sdk.clone(first["id"], {"params": params | {"reward": ["absent.py:f"]}})
