@@ -1,6 +1,7 @@
 """The `finetune` command, the text form of its preview, and the parts that `pretrain` shares."""
 
 import json
+import os
 import reprlib
 from collections.abc import Callable, Iterator, Sequence
 from inspect import Parameter, signature
@@ -26,6 +27,7 @@ from api.finetune_options import (
 from api.installation import IS_FULL
 from workers.common.jobfolder.jobfile import decode_text
 from workers.recipes.finetune.options import Option
+from workers.recipes.finetune.settings import SYSTEM_FILE
 
 Json = dict[str, Any]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")]
@@ -48,6 +50,8 @@ def _create_parameter(option: Option) -> Parameter:
         kind = Path
     elif option.kind is list:
         kind = list[str]
+    elif option.kind is dict:
+        kind = str
     return Parameter(option.name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind | None, declared])
 
 
@@ -108,6 +112,8 @@ def finetune(
     options |= {**locate_models(model, options.get("adapter")), **locate_teacher(options), "data": data}
     if "template" in options:
         options["template"] = _read_template(options["template"])
+    if "system" in options:
+        options["system"] = read_system(options["system"])
     if dry_run:
         result = _create_preview(options)
         show_preview(result, as_json, _show_sample)
@@ -140,13 +146,25 @@ def _read_template(template: str) -> str:
     is_source = "{{" in template or "{%" in template
     if is_source or not template.endswith((".jinja", ".jinja2", ".j2")):
         return template
+    return _read_text("--template", template, "a Jinja chat template")
+
+
+def read_system(system: str | None) -> str | None:
+    """Return the value of --system or, as ms-swift does, the text of the file that it names."""
+    is_file = system and system.endswith(".txt") and (SYSTEM_FILE.fullmatch(system) or os.path.isfile(system))
+    if not is_file:
+        return system
+    return _read_text("--system", str(system), "the system message").replace("\r\n", "\n").strip()
+
+
+def _read_text(flag: str, file: str, content: str) -> str:
     try:
-        source = decode_text(Path(template).read_bytes())
+        text = decode_text(Path(file).read_bytes())
     except ValueError as error:
-        raise ValueError(f"--template {template}: the file {error}") from error
-    if not source:
-        raise ValueError(f"--template {template}: the file is empty; write a Jinja chat template into it")
-    return source
+        raise ValueError(f"{flag} {file}: the file {error}") from error
+    if not text.strip():
+        raise ValueError(f"{flag} {file}: the file is empty; write {content} into it")
+    return text
 
 
 def _create_preview(options: Json) -> Json:

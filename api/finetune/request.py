@@ -81,8 +81,13 @@ class RecipeRequest(Section):
 
     def select_params(self) -> Json:
         """Return the given options that are keys of the spec's `params`."""
-        names = {option.name for option in COMMAND_OPTIONS[self.command] if option.name in PARAM_NAMES}
-        return self.model_dump(include=names, exclude_none=True)
+        options = {option.name: option for option in COMMAND_OPTIONS[self.command] if option.name in PARAM_NAMES}
+        params = self.model_dump(include=set(options), exclude_none=True)
+        for name, value in params.items():
+            if options[name].kind is dict:  # an override can then set one key
+                with suppress(ValueError):  # the preflight reports it
+                    params[name] = options[name].read(value)
+        return params
 
     def has_override(self, *fields: str) -> bool:
         """Return whether an override sets one of these fields of the spec, a part of one, or its whole section."""
@@ -102,7 +107,7 @@ def create_options_model(command: str) -> Any:
 
 
 def _create_field(option: Option) -> Any:
-    kinds: dict[type, Any] = {int: PositiveInt if option.minimum else Count, list: str | list[str]}
+    kinds: dict[type, Any] = {int: PositiveInt if option.minimum else Count, list: str | list[str], dict: Json | str}
     if option.choices and option.name not in PARAM_NAMES:  # the recipe checks its own
         kinds[str] = Literal[*option.choices]
     if option.name in ("tokens", *DURATION_OPTIONS):

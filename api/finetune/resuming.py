@@ -11,6 +11,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.lr_schedule import RemainingSchedule, Schedule
+from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, drop_nulls, list_options
 from workers.recipes.finetune.settings import Params, read_params, select_schedule_options
 
@@ -134,4 +135,4 @@ def _read_options(spec: Json) -> Json:
     contents["data"] = [uploads.get(name, name) for name in params.data]
     contents["validation"] = params.validation, params.max_validation
     contents["held_out_samples"] = params.held_out_samples
-    return {**vars(params), **contents, "lora_targets": set(params.lora_targets)}
+    return {**vars(params), **contents, "lora_targets": set(params.lora_targets or QUERIES_AND_VALUES)}

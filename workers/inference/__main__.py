@@ -16,11 +16,12 @@ from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import measure_spare_memory, yield_to_ranks
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion
-from workers.inference.folder import ModelFiles
+from workers.inference.folder import ModelFiles, read_trained_settings
 from workers.inference.process import CompletionRequest, write_result
 from workers.inference.sampling import TokenSampling
 from workers.text.prompts import read_evaluation_prompts
 from workers.weights.huggingface.folder import encode_folder
+from workers.weights.huggingface.metadata import encode_json, load_metadata
 from workers.weights.huggingface.token_rows import RECORD
 from workers.weights.reading import read_weights, write_files
 
@@ -38,7 +39,8 @@ def export_checkpoint(request: CompletionRequest, folder: Path) -> None:
     if size > min(measure_spare_memory(), shutil.disk_usage(folder).free // 2):
         raise ProgramError(Reason.of("answers_no_memory"))
     files = encode_folder(storage, checkpoint, {}, "hf")
-    del files[RECORD]  # its hash would read the weights again
+    metadata = load_metadata(storage, request.work.job)
+    files[RECORD] = [encode_json(metadata.chat if metadata else {})]  # the whole record would hash the weights
     write_files(folder, files)
 
 
@@ -49,7 +51,7 @@ def complete_prompts(request: CompletionRequest, folder: Path) -> Iterator[Json]
     with deferring_scipy():
         from workers.inference.model import LanguageModel, start_runtime
     start_runtime(request.work.threads)
-    chat_tokenizer = ChatTokenizer(folder)
+    chat_tokenizer = ChatTokenizer(folder, trained=read_trained_settings(folder))
     model = LanguageModel(ModelFiles(folder))
     for prompt in prompts:
         completion = Completion(model, chat_tokenizer, prompt, GREEDY)

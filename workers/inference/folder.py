@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.text.chat_settings import ChatSettings, read_settings
 from workers.weights.huggingface.adapter import read_adapter
 from workers.weights.huggingface.adapter_config import read_adapter_config, read_json
 from workers.weights.huggingface.token_rows import RECORD, describe_own_rows, find_own_rows
@@ -45,6 +46,11 @@ class ModelFiles:
 def is_model_folder(folder: Path) -> bool:
     """Return whether a folder has a model or an adapter."""
     return (folder / "config.json").is_file() or (folder / ADAPTER_CONFIG).is_file()
+
+
+def read_trained_settings(folder: Path) -> ChatSettings:
+    """Return the system prompt and the template arguments that an export records."""
+    return read_settings(read_json(folder / RECORD) if (folder / RECORD).is_file() else {})
 
 
 def locate_model(folder: Path, source: ModelSource) -> ModelFiles:

@@ -52,7 +52,7 @@ class LanguageModel:
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
 
-        params = Params(lora_targets=())
+        params = Params()
         stored = index_weights([files.weights])
         given = read_json(files.weights / "config.json")
         family, config = read_config(given, params)

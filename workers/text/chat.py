@@ -5,12 +5,14 @@ The text that both renderings share is the context. Unlike rendering prefixes, t
 templates that format a turn differently once another follows it, such as Qwen3's.
 """
 
+import json
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import accumulate, compress
 from os.path import commonprefix
+from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -19,6 +21,8 @@ from workers.text.prompts import Prompt
 from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import INLINE_REASONING, Conversation, Message, Span
 
+MAX_VARIANTS = 64
+"""Bounds the memory if each record has other template variables."""
 ANSWER = "\udc03"
 PROMPT = "\udc04"
 REASONING = "\udc05"
@@ -45,7 +49,10 @@ class ChatRenderer:
     """A chat template, and what a probe conversation reveals about its turn boundaries."""
 
     def __init__(self, sandbox: TemplateSandbox, added_tokens: Mapping[str, int], eos_ids: Collection[int]) -> None:
-        self._sandbox = sandbox
+        self.sandbox = sandbox
+        self._probe_variant = lru_cache(MAX_VARIANTS)(
+            lambda text: ChatRenderer(sandbox.with_variables(json.loads(text)), added_tokens, eos_ids)
+        )
         turn = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER]
         calls = {"messages": turn[:1], "add_generation_prompt": True}, {"messages": turn * 2}
         prompt, chat = map(_strip_markers, sandbox.render(*calls))
@@ -69,6 +76,10 @@ class ChatRenderer:
         self.stop_text = stop
         self.stop_token = added_tokens[stop]
 
+    def with_variables(self, variables: Mapping[str, Any]) -> "ChatRenderer":
+        """Return the renderer for a record's own variables, which can move the end of the generation prompt."""
+        return self._probe_variant(json.dumps(variables)) if variables else self
+
     def moves_reasoning(self, conversation: Conversation) -> bool:
         """Return whether think blocks at the start of answers must reach the template as `reasoning_content`."""
         return any(map(_match_inline_reasoning, conversation.messages)) and self._repeats_think_block
@@ -78,7 +89,7 @@ class ChatRenderer:
         """Whether the template writes its own think block before an inline one, as Qwen3.8's does."""
         inline = ANSWER_PLACEHOLDER | {"content": f"<think>\n{REASONING}\n</think>\n\n{ANSWER}"}
         calls = [{"messages": [{"role": "user", "content": PROMPT}, each]} for each in (inline, REASONING_PLACEHOLDER)]
-        unmoved, moved = self._sandbox.render(*calls)
+        unmoved, moved = self.sandbox.render(*calls)
         return REASONING in moved and unmoved.count("</think>") > moved.count("</think>") > 0
 
     def render(self, conversation: Conversation) -> Rendering:
@@ -88,7 +99,7 @@ class ChatRenderer:
             messages = list(map(_move_reasoning, messages))
         call = {"messages": messages, "tools": conversation.tools}
         blanked = [ANSWER_PLACEHOLDER if message["role"] == "assistant" else message for message in messages]
-        marked, skeleton = self._sandbox.render(call, call | {"messages": blanked})
+        marked, skeleton = self.sandbox.render(call, call | {"messages": blanked})
         text = _strip_markers(marked)
         has_all_answers = skeleton.count(ANSWER) == len(conversation.trained)
         omitted = self._omissions.list_omitted(call, text, skeleton, has_all_answers=has_all_answers)
@@ -100,7 +111,7 @@ class ChatRenderer:
 
     def render_prompt(self, prompt: Prompt) -> str:
         """Render a conversation that awaits an answer. Raise ProgramError if the template omits a part of it."""
-        text = prompt.render(self._sandbox)
+        text = prompt.render(self.sandbox)
         call = {"messages": prompt.messages, "tools": prompt.tools}
         omitted = self._omissions.list_omitted(call, text, text, has_all_answers=False)
         if feature := next((each for each in omitted if each != CALL_TEXT), None):
@@ -117,7 +128,7 @@ class ChatRenderer:
     def _call_stop(self) -> str:
         """The stop token with which a tool's result starts."""
         messages = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER, {"role": "tool", "content": PROMPT}]
-        [text] = self._sandbox.render({"messages": messages})
+        [text] = self.sandbox.render({"messages": messages})
         return self._match_stop(_strip_markers(text).rpartition(ANSWER)[2]) or self.stop_text
 
     def _match_stop(self, text: str, position: int = 0) -> str:
@@ -161,7 +172,7 @@ class ChatRenderer:
             return REASONING_PLACEHOLDER if _read_reasoning(message) else ANSWER_PLACEHOLDER
 
         blanked = [blank(message) for message in call["messages"]]
-        [skeleton] = self._sandbox.render(call | {"messages": blanked})
+        [skeleton] = self.sandbox.render(call | {"messages": blanked})
         return REASONING_SECTION.sub("", _strip_markers(skeleton))
 
     def _read_tags(self, marked: str, text: str) -> list[Span]:

@@ -30,14 +30,14 @@ from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 9
+CACHE_VERSION = 10
 """Increment when the same input would give different cache files."""
 KEPT_TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 """Reward functions need these, also if they are special tokens, as in TeleChat3."""
 PROMPT_END_TOKENS = 16
 """Enough for `<think>` and some whitespace, even with a token for each character."""
-RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
-"""The options that decide which records and fields are read."""
+RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records", "system", "chat_template_kwargs")
+"""The options that decide which records and fields are read, and the fields' defaults."""
 TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "prompts", "mask_empty_think")
 SHRINK_MULTIPLE = 8
 PREVIEW_PROMPTS = 100
@@ -136,6 +136,8 @@ class TextData:
     """Whether release 0.3.0 gave one of the records other tokens or another loss mask."""
     is_corrected_since_0_4: bool
     """Whether release 0.4.0 may have trained on other tokens."""
+    is_corrected_since_0_5: bool
+    """Whether release 0.5.0 put a copy of the answer into a prompt."""
 
 
 @dataclass(frozen=True)
@@ -156,6 +158,7 @@ class PromptData:
     """Returns the file and line of a training prompt."""
     is_corrected: bool = False
     is_corrected_since_0_4: bool = False
+    is_corrected_since_0_5: bool = False
 
     @cached_property
     def _vocabulary(self) -> tuple[Tokenizer, set[int]]:
@@ -213,8 +216,10 @@ def load_dataset(
 
 def digest_record_options(options: TextOptions) -> str:
     """Return a digest of the `RECORD_OPTIONS`, or an empty string if none is set."""
-    values = sorted(options.rename_columns.items()), sorted(options.ignore_columns), bool(options.skip_bad_records)
-    return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:16] if any(values) else ""
+    values = [sorted(options.rename_columns.items()), sorted(options.ignore_columns), bool(options.skip_bad_records)]
+    if options.system or options.chat_template_kwargs is not None:  # other jobs keep their digests
+        values.append([options.chat_settings, options.chat_template_kwargs is None])
+    return hashlib.sha256(msgspec.json.encode(values, order="sorted")).hexdigest()[:16] if any(values) else ""
 
 
 def preview(
@@ -260,6 +265,9 @@ def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: Te
         value = repr(options.validation)
         expected = "0, or no validation_files"
         raise ProgramError(Reason.of("text_option", field="validation", value=value, expected=expected))
+    settings = options.chat_settings
+    if options.chat_template_kwargs is not None:  # any mapping becomes JSON for the cache key
+        options = replace(options, chat_template_kwargs=settings.variables)
     for path in (*paths, *held_out):
         detect_format(path, options.map_columns().fields)
     if not (options.template and is_template_file(options.template)):
@@ -367,6 +375,7 @@ def _open_dataset(
         skipped=summary.skipped.numbers,
         is_corrected=summary.is_corrected,
         is_corrected_since_0_4=summary.is_corrected_since_0_4,
+        is_corrected_since_0_5="text_columns_copied" in summary.warnings,
     )
 
 
@@ -384,6 +393,10 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
     columns = ", ".join(map(repr, summary.columns))
     notes = [Reason.of("prompts_summary", **asdict(counts), columns=f"[{columns}]")]
     notes += summary.describe_warnings(options.length)
+    for name, count in summary.answer_columns.items():
+        notes.append(Reason.of("prompts_answer_column", column=repr(name), count=count, total=summary.records))
+    if options.mask_empty_think:
+        notes.append(Reason.of("prompts_mask_unused"))
     if _limit_validation(summary.documents, options) < options.validation:
         notes.append(Reason.of("prompts_validation_limited", count=options.max_validation))
     if summary.is_template_replaced:
@@ -402,6 +415,7 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
         skipped=summary.skipped.numbers,
         folder=tokenizer,
         locate_prompt=located.locate_sample,
+        is_corrected_since_0_5="text_columns_copied" in summary.warnings,
     )
 
 

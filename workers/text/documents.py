@@ -5,9 +5,9 @@ A preference pair is one document of two such sequences.
 """
 
 import reprlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain, pairwise, repeat
 from pathlib import Path
@@ -27,10 +27,19 @@ from workers.text.chat import (
     subtract_empty_think_blocks,
     subtract_unopened_think_blocks,
 )
+from workers.text.chat_settings import (
+    VARIABLES_FIELD,
+    ChatSettings,
+    list_unread_variables,
+    parse_variables,
+    read_settings,
+)
 from workers.text.columns import INDEX, ColumnMap
 from workers.text.copied_answers import CopiedAnswers, describe_copies, ends_with_copy
+from workers.text.copied_columns import drop_copied_columns, mark_copied_columns
 from workers.text.loss_flags import collect_unused_fields, is_likely_flag
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
+from workers.text.prompts import FIELD_NOTES
 from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, has_tabbed_rows, reading, scan_file
 from workers.text.readers.record import Record, find_field
@@ -39,6 +48,7 @@ from workers.text.schemas import (
     FIELDS,
     TARGET_FIELDS,
     Conversation,
+    Message,
     parse_list,
     parse_record,
 )
@@ -78,6 +88,14 @@ class TextOptions:
     skip_bad_records: bool = False
     prompts: bool = False
     max_validation: int | None = None
+    system: str | None = None
+    chat_template_kwargs: Mapping[str, Any] | None = None
+    """If it is None, only prompts use their column of this name, so that stored jobs keep their tokens."""
+
+    @property
+    def chat_settings(self) -> ChatSettings:
+        """The defaults of each conversation."""
+        return read_settings({"system": self.system, VARIABLES_FIELD: self.chat_template_kwargs})
 
     def map_columns(self) -> ColumnMap:
         """Return the mapping of a record's columns to the fields of the schemas."""
@@ -131,11 +149,17 @@ class Summary:
     """Whether `chat_template` takes the place of a different template of the model."""
     is_corrected: bool = False
     is_corrected_since_0_4: bool = False
-    joined_fields: list[str] = field(default_factory=list)
+    noted_fields: dict[str, list[str]] = field(default_factory=dict)
+    """The fields that each of FIELD_NOTES names."""
+    ignored_variables: list[str] = field(default_factory=list)
     copied_answers: dict[str, CopiedAnswers] = field(default_factory=dict)
     """By file name."""
     columns: list[str] = field(default_factory=list)
     """The fields that reward functions get with each prompt."""
+    unread_columns: list[str] = field(default_factory=list)
+    """The columns that reach neither the model nor a built-in reward."""
+    answer_columns: dict[str, int] = field(default_factory=dict)
+    """The number of records whose expected answer is in each column."""
 
     def count_record(self, record: Record) -> None:
         """Count a record and its warnings."""
@@ -145,9 +169,10 @@ class Summary:
         self.copied_answers.setdefault(record.file, CopiedAnswers()).add(record)
         for code in record.warnings:
             self.warn(code, record)
-        if record.joined:
-            self.warn("text_fields_joined", record)
-            _add_names(self.joined_fields, record.joined)
+        for code, list_fields in FIELD_NOTES.items():
+            if names := list_fields(record):
+                self.warn(code, record)
+                add_names(self.noted_fields.setdefault(code, []), names)
 
     def count_document(self, record: Record, sequences: Sequence[Tokens], length: int) -> bool:
         """Count a document, and return whether each of its sequences has a token to train on after truncation."""
@@ -170,13 +195,14 @@ class Summary:
 
     def add_ignored(self, record: Record) -> None:
         """Remember the names of a record's ignored fields."""
-        _add_names(self.ignored_fields, record.ignored)
-        _add_names(self.ignored_flags, record.flags)
+        add_names(self.ignored_fields, record.ignored)
+        add_names(self.ignored_flags, record.flags)
 
     def describe_warnings(self, length: int) -> list[Reason]:
         """Return one message per kind of warning."""
         places = {code: Record({}, *example).location for code, example in self.examples.items()}
-        details = {"text_fields_joined": {"fields": ", ".join(map(_quote, self.joined_fields))}}
+        details = {code: {"fields": ", ".join(map(_quote, names))} for code, names in self.noted_fields.items()}
+        details["text_variables_off"] = {"empty": "'{}'"}
         notes = describe_copies(self.copied_answers.values())
         notes += [
             Reason.of(code, count=count, total=self.records, length=length, where=places[code], **details.get(code, {}))
@@ -185,6 +211,8 @@ class Summary:
         named = {
             "text_fields_ignored": self.ignored_fields,
             "text_flags_ignored": self.ignored_flags,
+            "prompts_fields_unread": self.unread_columns,
+            "text_variables_ignored": self.ignored_variables,
             "text_columns_absent": self.absent_columns,
         }
         notes += [Reason.of(code, fields=", ".join(map(_quote, names))) for code, names in named.items() if names]
@@ -196,12 +224,12 @@ class DocumentEncoder(ExitStack):
 
     def __init__(self, folder: Path | None, options: TextOptions, threads: int = 1) -> None:
         super().__init__()
+        self._settings = options.chat_settings
         self._pool = self.enter_context(open_pool(threads))
         self._folder = folder
         self._options = options
         self._columns = options.map_columns()
         self._renderers: dict[str, ChatRenderer] = {}
-        self._sandboxes: list[TemplateSandbox] = []
         self.summary = Summary()
         self.is_complete = True
 
@@ -234,9 +262,12 @@ class DocumentEncoder(ExitStack):
                 raise ProgramError(Reason.of("text_no_samples", why=why))
             self.summary.held_out = self.summary.documents - before if is_validation else 0
         # Earlier releases skipped the records whose tool calls the template could not render.
-        converts_calls = any(sandbox.has_converted_calls for sandbox in self._sandboxes)
+        converts_calls = any(renderer.sandbox.has_converted_calls for renderer in self._renderers.values())
         self.summary.is_corrected_since_0_4 |= self._options.skip_bad_records and converts_calls
         self.summary.absent_columns = self._columns.list_absent(is_complete=self.is_complete)
+        has_no_conversation = self.is_complete and not self._renderers
+        if self._settings and has_no_conversation:
+            raise ProgramError(Reason.of("text_settings_need_chats"))
 
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
@@ -255,7 +286,7 @@ class DocumentEncoder(ExitStack):
                     first_error = first_error or document
                     continue
                 if record is not previous:
-                    summary.count_record(record)
+                    self._count_record(record)
                 previous = record
                 stored = self._keep_document(record, document if isinstance(document, tuple) else (document,))
                 if stored is not None:
@@ -263,6 +294,11 @@ class DocumentEncoder(ExitStack):
             else:
                 if first_error and previous is None:
                     raise ProgramError(Reason.of("text_all_skipped", file=path.name, why=first_error))
+
+    def _count_record(self, record: Record) -> None:
+        if self._settings and not record.is_conversation:
+            record.warnings.append("text_settings_unused")
+        self.summary.count_record(record)
 
     def _keep_document(self, record: Record, sequences: Sequence[Tokens]) -> Tokens | None:
         """Count a document, and return its stored form, or None if it is dropped."""
@@ -301,7 +337,8 @@ class DocumentEncoder(ExitStack):
                 yield from self._pool.chain(self._read_tasks(path))
 
     def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Document]]]:
-        for record in scan_file(path, self._columns.fields):
+        records = scan_file(path, self._columns.fields)
+        for record in mark_copied_columns(records, self._options.map_columns(), prefers_prompt=self._options.prompts):
             try:
                 size, documents = self._prepare_record(record)
             except ProgramError as error:
@@ -321,6 +358,7 @@ class DocumentEncoder(ExitStack):
         return self._prepare_fields(record)
 
     def _prepare_fields(self, record: Record) -> Task[Document]:
+        drop_copied_columns(record)
         if self._options.pairs:
             return self._prepare_pair(record)
         if record.get("input_ids") not in (None, ""):
@@ -328,19 +366,39 @@ class DocumentEncoder(ExitStack):
             self._check_unused(record, reports_all=False)  # tokenized data often keeps the columns that it was made of
             return len(tokens), [tokens]
         content = parse_record(record)
+        variables = self._read_variables(record) if isinstance(content, Conversation) else {}
         self._check_unused(record, reports_all=True)
         if isinstance(content, Conversation):
-            return self._prepare_chat(record, content)
+            return self._prepare_chat(record, content, variables)
         if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
             record.warnings.append("text_target_ignored")
         return len(content), self._cut_windows(self.tokenizer.encode_text([content]))
 
     def _prepare_pair(self, record: Record) -> Task[Document]:
         conversations = parse_preference(record, is_plain=self._options.template == "plain")
+        variables = self._read_variables(record)
         self._check_unused(record, reports_all=True)
-        sizes, documents = zip(*(self._prepare_chat(record, each) for each in conversations), strict=True)
+        sizes, documents = zip(*(self._prepare_chat(record, each, variables) for each in conversations), strict=True)
         record.warnings[:] = dict.fromkeys(record.warnings)  # they count records
         return sum(sizes), zip(*documents, strict=True)
+
+    def _read_variables(self, record: Record) -> dict[str, Any]:
+        if self._options.chat_template_kwargs is not None:
+            return parse_variables(record)
+        if find_field(record, (VARIABLES_FIELD,)):
+            record.used.add(VARIABLES_FIELD)
+            record.warnings.append("text_variables_off")
+        return {}
+
+    def _apply_settings(
+        self, record: Record, renderer: ChatRenderer, messages: list[Message], variables: Mapping[str, Any]
+    ) -> tuple[list[Message], dict[str, Any]]:
+        """Return the messages with the job's system prompt, and the record's variables that the template reads."""
+        record.warnings += self._settings.list_overrides(messages, variables)
+        unread = list_unread_variables(renderer.sandbox, variables)
+        add_names(self.summary.ignored_variables, unread)
+        read = {name: value for name, value in variables.items() if name not in unread}
+        return self._settings.add_system(messages), read
 
     def _check_unused(self, record: Record, *, reports_all: bool) -> None:
         collect_unused_fields(record)
@@ -365,17 +423,21 @@ class DocumentEncoder(ExitStack):
                 pending = pending[length:]
         yield pending
 
-    def _prepare_chat(self, record: Record, conversation: Conversation) -> Task[Tokens]:
+    def _prepare_chat(self, record: Record, conversation: Conversation, variables: Mapping[str, Any]) -> Task[Tokens]:
+        record.is_conversation = True
         if not any(conversation.trained):
             return 0, [np.empty(0, np.int32)]
         renderer = self._open_renderer(record, has_tools=bool(conversation.tools))
+        messages, variables = self._apply_settings(record, renderer, conversation.messages, variables)
+        conversation = replace(conversation, messages=messages)
         try:
+            renderer = renderer.with_variables(variables)
             record.is_corrected |= renderer.moves_reasoning(conversation)
             rendering = renderer.render(conversation)
         except ProgramError as error:
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
         self._check_rendering(record, conversation, rendering, renderer.prefill)
-        self._check_messages(record, conversation, renderer.stop_text)
+        self._check_messages(record, messages, renderer.stop_text)
         text = rendering.text
         spans = rendering.spans
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
@@ -400,17 +462,18 @@ class DocumentEncoder(ExitStack):
         if REPEATED_THINK_BLOCK.search(rendering.text):
             record.warnings.append("text_think_repeated")
 
-    def _check_messages(self, record: Record, conversation: Conversation, stop: str) -> None:
+    def _check_messages(self, record: Record, messages: list[Message], stop: str) -> None:
         """Count a conversation with missing or consecutive messages, or one that already has a template's tokens."""
-        record.has_copied_answer |= ends_with_copy(conversation.messages)
-        if any(message["role"] == "user" and not message["content"].strip() for message in conversation.messages):
+        needs_answer = not self._options.prompts
+        record.has_copied_answer |= needs_answer and ends_with_copy(messages)
+        if any(message["role"] == "user" and not message["content"].strip() for message in messages):
             record.warnings.append("text_empty_prompt")
-        if any(first["role"] == second["role"] == "assistant" for first, second in pairwise(conversation.messages)):
+        if any(first["role"] == second["role"] == "assistant" for first, second in pairwise(messages)):
             record.warnings.append("text_consecutive_answers")
-        if conversation.messages[-1]["role"] == "user":
+        if needs_answer and messages[-1]["role"] == "user":
             record.warnings.append("text_unanswered")
         roles = ("assistant",) if self._options.template == "plain" else ("assistant", "user", "system")
-        if any(message["role"] in roles and stop in message["content"] for message in conversation.messages):
+        if any(message["role"] in roles and stop in message["content"] for message in messages):
             record.warnings.append("text_preformatted")
 
     def _open_renderer(self, record: Record, has_tools: bool) -> ChatRenderer:
@@ -419,8 +482,9 @@ class DocumentEncoder(ExitStack):
         source = select_template(template, tokenizer.templates, has_tools, adds_bos=bool(tokenizer.prefix))
         if source not in self._renderers:
             defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
-            sandbox = self.enter_context(closing(TemplateSandbox(source, {**tokenizer.special_tokens, **defaults})))
-            self._sandboxes.append(sandbox)
+            variables = {**tokenizer.special_tokens, **defaults, **self._settings.variables}
+            sandbox = self.enter_context(closing(TemplateSandbox(source, variables)))
+            self._settings.check_template(sandbox, is_answered=not self._options.prompts)
             self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens, tokenizer.list_eos_ids())
             self.summary.stop_tokens = {item.stop_text: item.stop_token for item in self._renderers.values()}
         own = tokenizer.templates.get("default")
@@ -491,7 +555,7 @@ def _are_names(names: Iterable[object]) -> bool:
     return all(isinstance(name, str) and name.strip() for name in names)
 
 
-def _add_names(names: list[str], paths: Iterable[str]) -> None:
+def add_names(names: list[str], paths: Iterable[str]) -> None:
     """Remember the first distinct names of fields, without their list indices."""
     for name in (INDEX.sub("", path) for path in paths):
         if name not in names and len(names) < MAX_IGNORED_FIELDS:

@@ -72,6 +72,8 @@ def list_data_marks(options: TextOptions, data: TextData | PromptData | None = N
         marks.append("corrected text records")
     if data and data.is_corrected_since_0_4:
         marks.append("corrected prompts")
+    if data and data.is_corrected_since_0_5:
+        marks.append("copied answers removed")
     return marks
 
 

@@ -5,25 +5,29 @@ A prompt is stored as a pair: its tokens, and JSON text with everything else. Bo
 
 import json
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
 from workers.common.errors import ProgramError
-from workers.common.expected_answers import select_answer_column
+from workers.common.expected_answers import ANSWER_COLUMNS, select_answer_column
 from workers.common.messages.reason import Reason
 from workers.data.ragged import RaggedArray
 from workers.numerics.state import Array
 from workers.text import schemas
-from workers.text.documents import MAX_TOKEN_CHARACTERS, Document, DocumentEncoder, join_pair, split_pair
-from workers.text.prompts import PROMPT_FIELDS, Prompt, parse_prompt
+from workers.text.copied_columns import drop_copied_columns
+from workers.text.documents import MAX_TOKEN_CHARACTERS, Document, DocumentEncoder, add_names, join_pair, split_pair
+from workers.text.prompts import ANSWER_FIELDS, Prompt, parse_prompt
 from workers.text.readers.record import Record, find_field
 from workers.text.threads import Task
 from workers.text.tokenizer import Tokens
 
-SOURCE_FIELDS = frozenset(schemas.CONVERSATION_FIELDS + PROMPT_FIELDS + schemas.INPUT_FIELDS)
+SOURCE_FIELDS = frozenset(schemas.CONVERSATION_FIELDS + schemas.QUESTION_FIELDS + schemas.INPUT_FIELDS)
 """The fields that a prompt can be made of."""
+GRADING_FIELDS = frozenset({*ANSWER_FIELDS, *ANSWER_COLUMNS, "ability", "extra_info"})
+"""The fields that are never meant for the prompt. The last two are verl's."""
 PLAIN = "plain"
 
 
@@ -56,8 +60,8 @@ class PromptSamples:
 
     def __getitem__(self, sample: int) -> PromptSample:
         ids, payload = split_pair(self._documents[self._index[sample]])
-        prompt, columns, *answer_column = json.loads(payload.tobytes())
-        return PromptSample(ids.copy(), prompt, dict.fromkeys(self._columns) | columns, *answer_column)
+        prompt, columns, answer_column = json.loads(payload.tobytes())
+        return PromptSample(ids.copy(), prompt, dict.fromkeys(self._columns) | columns, answer_column)
 
 
 class PromptEncoder(DocumentEncoder):
@@ -65,6 +69,7 @@ class PromptEncoder(DocumentEncoder):
 
     def _prepare_fields(self, record: Record) -> Task[Document]:
         columns = {name: value for name, value in record.items() if name != "prompt"}
+        drop_copied_columns(record)
         _select_source(record)
         prompt = parse_prompt(record)
         if self._options.strict:
@@ -73,18 +78,35 @@ class PromptEncoder(DocumentEncoder):
         self._columns.drop_nested(record)
         answer_column = _add_answers(record, columns, prompt)
         is_plain = self._choose_plain(record, prompt)
-        text = prompt.text if is_plain else self._render(record, prompt)
+        prompt, text = (prompt, prompt.text) if is_plain else self._render(record, prompt)
+        if prompt.text.rstrip().endswith(self._stop_texts):
+            record.warnings.append("prompts_finished")
         eos = self.tokenizer.special_tokens.get("eos_token", "")
         if (token := self.tokenizer.find_id(eos)) is not None:
             self.summary.stop_tokens[eos] = token
-        self.summary.columns += [name for name in columns if name not in self.summary.columns]
+        self._count_columns(columns, answer_column, _list_unread(record, prompt))
         payload = json.dumps([text if is_plain else prompt.messages, columns, answer_column], default=str).encode()
         return len(text) + len(payload), self._encode(text, payload, is_plain=is_plain)
+
+    @cached_property
+    def _stop_texts(self) -> tuple[str, ...]:
+        ids = self.tokenizer.list_eos_ids()
+        return tuple(token for token, index in self.tokenizer.added_tokens.items() if index in ids)
+
+    def _count_columns(self, columns: dict[str, Any], answer_column: str | None, unread: list[str]) -> None:
+        summary = self.summary
+        summary.columns += [name for name in columns if name not in summary.columns]
+        add_names(summary.unread_columns, unread)
+        if answer_column:
+            summary.answer_columns[answer_column] = summary.answer_columns.get(answer_column, 0) + 1
 
     def _choose_plain(self, record: Record, prompt: Prompt) -> bool:
         """Return whether a prompt is continued as plain text, and count it if the user may expect otherwise."""
         template = self._options.template
         is_string = prompt.is_string and len(prompt.messages) == 1 and not (prompt.tools or prompt.variables)
+        if is_string and self._settings:
+            record.warnings.append("prompts_with_settings")
+            return False
         if not is_string or template:
             return is_string and template == PLAIN
         if not self.tokenizer.templates:
@@ -97,10 +119,15 @@ class PromptEncoder(DocumentEncoder):
             record.warnings.append("prompts_as_text")
         return True
 
-    def _render(self, record: Record, prompt: Prompt) -> str:
+    def _render(self, record: Record, prompt: Prompt) -> tuple[Prompt, str]:
+        """Return the prompt with the job's system message, and its text."""
+        record.is_conversation = True
         renderer = self._open_renderer(record, has_tools=bool(prompt.tools))
+        messages, variables = self._apply_settings(record, renderer, prompt.messages, prompt.variables)
+        prompt = replace(prompt, messages=messages, variables=variables)
+        self._check_messages(record, messages, renderer.stop_text)
         try:
-            return renderer.render_prompt(prompt)
+            return prompt, renderer.render_prompt(prompt)
         except ProgramError as error:
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
 
@@ -126,8 +153,15 @@ def _select_source(record: Record) -> None:
     others = SOURCE_FIELDS - {"prompt"}
     is_renamed = record.renamed.keys() & others
     if find_field(record, ("prompt",)) and not is_renamed:
-        for name in record.keys() & others:
-            del record[name]
+        for name in sorted(record.keys() & others):
+            record.ignored[name] = record.pop(name)
+
+
+def _list_unread(record: Record, prompt: Prompt) -> list[str]:
+    """Return the unused fields, except answers and texts that the prompt has anyway."""
+    unused = record.ignored | record.flags
+    names = schemas.list_filled(unused, tuple(name for name in unused if name not in GRADING_FIELDS))
+    return [name for name in names if not (isinstance(unused[name], str) and unused[name] in prompt.text)]
 
 
 def _add_answers(record: Record, columns: dict[str, Any], prompt: Prompt) -> str | None:

@@ -1,18 +1,20 @@
 """Reading and rendering of prompts, in the formats and schemas of the training data."""
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text import schemas
+from workers.text.chat_settings import parse_variables
 from workers.text.columns import INDEX
 from workers.text.copied_answers import CopiedAnswers, contains_answer, describe_copies, ends_with_copy
+from workers.text.copied_columns import drop_copied_columns, mark_copied_columns
 from workers.text.loss_flags import collect_unused_fields
 from workers.text.preferences import PAIR_FIELDS, PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.files import read_file
@@ -20,10 +22,10 @@ from workers.text.readers.record import Record, find_field
 from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import Message
 
-PROMPT_FIELDS = (*schemas.PROMPT_FIELDS, "problem", "input")
-VARIABLES_FIELD = "chat_template_kwargs"
 ANSWER_FIELDS = {"solution", "rejected_response", *schemas.ANSWER_FIELDS, *schemas.TARGET_FIELDS}.union(*PAIR_FIELDS)
 MAX_EVALUATION_PROMPTS = 16
+FIELD_NOTES = {"text_columns_copied": attrgetter("copied"), "text_fields_joined": attrgetter("joined")}
+"""The notes that count records and name their fields, with the function that lists a record's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,11 @@ class Prompt:
 
 def read_prompts(path: Path, limit: int | None = None) -> list[Prompt]:
     """Return the first prompts of a file. A text file has one per line. Raises ProgramError."""
-    return [parse_prompt(record) for record in islice(read_file(path, PREFERENCE_FIELDS), limit)]
+    prompts = []
+    for record in islice(mark_copied_columns(read_file(path, PREFERENCE_FIELDS)), limit):
+        drop_copied_columns(record)
+        prompts.append(parse_prompt(record))
+    return prompts
 
 
 def read_evaluation_prompts(path: Path) -> list[Prompt]:
@@ -80,10 +86,10 @@ def describe_prompts(prompts: Sequence[Prompt], unused: Iterable[str] = ()) -> l
     for record in records:
         copies.add(record)
     notes = describe_copies([copies])
-    if joined := [record for record in records if record.joined]:
-        fields = _list_names(INDEX.sub("", name) for record in joined for name in record.joined)
-        counts = {"count": len(joined), "total": len(records)}
-        notes.append(Reason.of("text_fields_joined", **counts, fields=fields, where=joined[0].location))
+    for code, list_fields in FIELD_NOTES.items():
+        if found := list(filter(list_fields, records)):
+            fields = _list_names(INDEX.sub("", name) for record in found for name in list_fields(record))
+            notes.append(Reason.of(code, count=len(found), total=len(records), fields=fields, where=found[0].location))
     if ignored := [*(name for prompt in prompts for name in prompt.ignored), *unused]:
         notes.append(Reason.of("generate_fields_ignored", fields=_list_names(ignored)))
     return notes
@@ -99,7 +105,7 @@ def parse_prompt(record: Record) -> Prompt:
     is_string = False
     if name := find_field(record, schemas.CONVERSATION_FIELDS):
         messages = schemas.parse_messages(record, name)
-    elif name := find_field(record, PROMPT_FIELDS):
+    elif name := find_field(record, schemas.QUESTION_FIELDS):
         messages = schemas.parse_history(record) + schemas.parse_prompt(record, name)
         is_string = not schemas.holds_messages(record[name], may_be_serialized=True)
     elif find_field(record, ("text",)):
@@ -118,19 +124,7 @@ def parse_prompt(record: Record) -> Prompt:
     if not any(message["role"] == "user" for message in messages):
         raise ProgramError(Reason.of("generate_no_prompt", where=record.location, found=record.list_fields()))
     conversation = schemas.build_conversation(record, messages)
-    variables = _parse_variables(record)
+    variables = parse_variables(record)
     collect_unused_fields(record)
     ignored = tuple(name for name in record.ignored if name in record and name not in ANSWER_FIELDS)
     return Prompt(conversation.messages, conversation.tools, variables, ignored, record, answer, is_string)
-
-
-def _parse_variables(record: Record) -> dict[str, Any]:
-    """Return a record's template variables. A table has them as JSON text, and Parquet has null for an absent one."""
-    if not find_field(record, (VARIABLES_FIELD,)):
-        return {}
-    value = record.require(VARIABLES_FIELD)
-    try:
-        variables = {**json.loads(value if isinstance(value, str) else json.dumps(value))}
-    except (TypeError, ValueError) as error:
-        raise record.reject(VARIABLES_FIELD, value, '{"enable_thinking": false, ...}') from error
-    return {name: item for name, item in variables.items() if item is not None}

@@ -1,7 +1,8 @@
 """The child process that renders a chat template in Jinja's sandbox, with the settings of transformers.
 
 Jinja's sandbox restricts attribute access but not resources, so the kernel limits this process's memory and CPU time.
-It runs as a script and imports nothing from Muster. Each request and reply is one line of JSON.
+It runs as a script and imports nothing from Muster. Each request and reply is one line of JSON. A request lists the
+variables of each rendering, or is null to ask for the names of the variables that the template reads.
 """
 
 import json
@@ -11,7 +12,7 @@ import sys
 from datetime import datetime
 from typing import Any, NoReturn
 
-from jinja2 import Template, TemplateError, TemplateSyntaxError, nodes
+from jinja2 import Template, TemplateError, TemplateSyntaxError, meta, nodes
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
@@ -57,7 +58,11 @@ def serve() -> None:
         reply: dict[str, Any]
         try:
             template = template or compile_template(settings["source"], settings["markers"])
-            texts = [template.render(settings["variables"] | variables) for variables in json.loads(line)]
+            calls = json.loads(line)
+            if calls is None:
+                texts = sorted(meta.find_undeclared_variables(template.environment.parse(settings["source"])))
+            else:
+                texts = [template.render(settings["variables"] | variables) for variables in calls]
             is_oversized = sum(map(len, texts)) > 16 * len(line) + settings["characters"]
             reply = {} if is_oversized else {"texts": texts}
         except MemoryError:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,7 @@ class TemplateSandbox:
         import_library("jinja2")
         self.source = source
         self.has_converted_calls = False
+        self._overrides: Mapping[str, Any] = {}
         self._has_observations = "observation" in source and "metadata" in source and "tool_calls" not in source
         """Whether the template has GLM-4-0414's own form of tool calls and their results."""
         self._process = subprocess.Popen(
@@ -44,6 +47,17 @@ class TemplateSandbox:
         limits = {"seconds": MAX_CPU_SECONDS, "bytes": MAX_MEMORY_BYTES, "characters": MAX_ADDED_CHARACTERS}
         self._send({"source": source, "variables": variables, "markers": [GENERATION_START, GENERATION_END], **limits})
 
+    @cached_property
+    def variable_names(self) -> frozenset[str]:
+        """The variables that the template may read from its caller."""
+        return frozenset(_read_texts(self._request(None)))
+
+    def with_variables(self, variables: Mapping[str, Any]) -> "TemplateSandbox":
+        """Return a client of the same process whose calls also have these variables."""
+        sandbox = copy(self)
+        sandbox._overrides = variables
+        return sandbox
+
     def render(self, *calls: Mapping[str, Any]) -> list[str]:
         """Render the template once for each set of variables. Raise ProgramError if it fails or exceeds a limit."""
         if self._has_observations:
@@ -54,22 +68,17 @@ class TemplateSandbox:
         if EXPECTS_TEXT in reply.get("error", ""):
             reply = self._request([_convert_messages(call, _serialize) for call in calls])
             self.has_converted_calls |= "texts" in reply
-        if "error" in reply:
-            why = reply["error"][:300].encode(errors="replace").decode()
-            raise ProgramError(Reason.of("text_template_failed", why=why))
-        if not reply:
-            raise ProgramError(Reason.of("text_template_limit", seconds=MAX_CPU_SECONDS, size=MAX_MEMORY_BYTES >> 20))
-        return list(reply["texts"])
+        return _read_texts(reply)
 
     def close(self) -> None:
         """Stop the process."""
         with suppress(BrokenPipeError), self._process:
             self._process.kill()
 
-    def _request(self, calls: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    def _request(self, calls: Sequence[Mapping[str, Any]] | None) -> dict[str, Any]:
         """Return the reply, which is empty if the template exceeded a limit."""
         assert self._process.stdout is not None
-        self._send(calls)
+        self._send(calls and [{**self._overrides, **call} for call in calls])
         line = self._process.stdout.readline()
         if line.endswith(b"\n"):
             return dict(json.loads(line))
@@ -83,6 +92,15 @@ class TemplateSandbox:
         with suppress(BrokenPipeError):  # `render` reports the exit code
             self._process.stdin.write(json.dumps(value).encode() + b"\n")
             self._process.stdin.flush()
+
+
+def _read_texts(reply: Mapping[str, Any]) -> list[str]:
+    if "error" in reply:
+        why = reply["error"][:300].encode(errors="replace").decode()
+        raise ProgramError(Reason.of("text_template_failed", why=why))
+    if not reply:
+        raise ProgramError(Reason.of("text_template_limit", seconds=MAX_CPU_SECONDS, size=MAX_MEMORY_BYTES >> 20))
+    return list(reply["texts"])
 
 
 def _convert_messages(call: Mapping[str, Any], convert: Callable[[Message], list[Message]]) -> Mapping[str, Any]:

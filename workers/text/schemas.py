@@ -18,6 +18,8 @@ Message = dict[str, Any]
 Span = tuple[int, int]
 CONVERSATION_FIELDS = ("messages", "conversations", "conversation")
 PROMPT_FIELDS = ("instruction", "prompt", "question", "query")
+QUESTION_FIELDS = (*PROMPT_FIELDS, "problem", "input")
+"""The fields that are a prompt by themselves."""
 INPUT_FIELDS = ("input", "context")
 ANSWER_FIELDS = ("output", "completion", "response", "answer")
 SYSTEM_FIELDS = ("system", "system_prompt")
@@ -174,14 +176,14 @@ def parse_prompt(record: Record, field: str) -> list[Message]:
             record["tools"] = request["tools"]
     if holds_messages(record.require(field), may_be_serialized=True):
         return mask_answers(parse_messages(record, field))
-    prompts = _list_filled(record, (field,)) if field == "problem" else _select_prompts(record)
-    texts = [text for names in (prompts, _list_filled(record, INPUT_FIELDS)) for text in _read_synonyms(record, names)]
+    prompts = list_filled(record, (field,)) if field == "problem" else select_prompts(record)
+    texts = [text for names in (prompts, list_filled(record, INPUT_FIELDS)) for text in _read_synonyms(record, names)]
     return [{"role": "user", "content": "\n".join(dict.fromkeys(texts))}]
 
 
-def _select_prompts(record: Record) -> list[str]:
+def select_prompts(record: Record) -> list[str]:
     """Return the prompt columns to read: the renamed ones, or else those that do not repeat another."""
-    filled = _list_filled(record, PROMPT_FIELDS)
+    filled = list_filled(record, PROMPT_FIELDS)
     is_renamed = record.renamed.keys() & PROMPT_FIELDS
     unread = set(filled) - record.renamed.keys() if is_renamed else _find_repeats(record, filled)
     kept = [name for name in filled if name not in unread]
@@ -213,7 +215,7 @@ def _is_formatted_example(record: Record) -> bool:
     if request and _is_in_prompt(record, request):
         return True
     prompt = record.convert_text("prompt", record["prompt"])
-    return any(is_answered(prompt, str(record[name])) for name in _list_filled(record, (*ANSWER_FIELDS, "chosen")))
+    return any(is_answered(prompt, str(record[name])) for name in list_filled(record, (*ANSWER_FIELDS, "chosen")))
 
 
 def _is_in_prompt(record: Record, name: str) -> bool:
@@ -229,7 +231,8 @@ def _read_synonyms(record: Record, names: list[str]) -> list[str]:
     return texts
 
 
-def _list_filled(fields: Message, names: tuple[str, ...]) -> list[str]:
+def list_filled(fields: Message, names: tuple[str, ...]) -> list[str]:
+    """Return the names whose fields have a value."""
     return [name for name in names if name in fields and find_field(fields, (name,))]
 
 
@@ -242,16 +245,16 @@ def _select_pair(record: Record) -> tuple[str, str]:
     """Return the fields of the prompt and the answer."""
     if "problem" in record and not (record.keys() & PROMPT_FIELDS or find_field(record, ("input",))):
         # In mathematics data, `answer` is only the final result of the solution.
-        return "problem", _select_field(record, ("solution", *ANSWER_FIELDS), "solution")
+        return "problem", select_field(record, ("solution", *ANSWER_FIELDS), "solution")
     default = find_field(record, ("input",)) or ("instruction" if "output" in record else "prompt")
-    prompt = _select_field(record, PROMPT_FIELDS, default)
+    prompt = select_field(record, PROMPT_FIELDS, default)
     if "solution" in record:
         default = "solution"
     elif prompt == "prompt":
         default = "completion"
     else:
         default = "output"
-    return prompt, _select_field(record, ANSWER_FIELDS, default)
+    return prompt, select_field(record, ANSWER_FIELDS, default)
 
 
 def holds_messages(value: Any, may_be_serialized: bool) -> bool:
@@ -264,7 +267,7 @@ def holds_messages(value: Any, may_be_serialized: bool) -> bool:
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 
-def _select_field(record: Record, names: tuple[str, ...], default: str) -> str:
+def select_field(record: Record, names: tuple[str, ...], default: str) -> str:
     """Return the field to read: a renamed one, a filled one, an empty one, or else the one to report as missing."""
     renamed = next((name for name in names if name in record.renamed), None)
     return renamed or find_field(record, names) or next((name for name in names if name in record), default)
@@ -436,7 +439,7 @@ def _convert_named_call(record: Record, item: Message, key: str) -> Message:
 def _note_unread_synonyms(record: Record, field: str, item: Message) -> None:
     """Name the keys of a message that differ from the synonym that was read."""
     for names in (("value", "content"), REASONING_KEYS, ("tool_calls", "function_call")):
-        first, *others = _list_filled(item, names) or names[:1]
+        first, *others = list_filled(item, names) or names[:1]
         record.ignored |= {f"{field}.{name}": item[name] for name in others if item[name] != item[first]}
 
 

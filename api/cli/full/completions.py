@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from api.cli.finetune import read_system
 from api.cli.render import sanitize
 from api.cli.shell import connect, err, find_jobs, read_hub_variables
 from workers.common.errors import ProgramError
@@ -21,9 +22,11 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import read_hub_access
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import CausalModel, Completion
-from workers.inference.folder import is_model_folder, locate_base, locate_model
+from workers.inference.folder import is_model_folder, locate_base, locate_model, read_trained_settings
 from workers.inference.sampling import TokenSampling, read_generation_config
-from workers.text.prompts import VARIABLES_FIELD, Prompt, describe_prompts
+from workers.recipes.finetune.options import read_object
+from workers.text.chat_settings import VARIABLES_FIELD, ChatSettings
+from workers.text.prompts import Prompt, describe_prompts
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.tokens import GENERATION_CONFIG
 from workers.weights.pretrained.hub import HUB_ID, ModelSource
@@ -63,14 +66,14 @@ class ChatSession:
         return completion
 
 
-def run_chat(session: ChatSession, system: str | None) -> None:
+def run_chat(session: ChatSession) -> None:
     """Answer each line of the input. In a terminal, an error or Ctrl-C discards only the last message."""
     if session.chat_tokenizer.is_raw:
         raise ProgramError(Reason.of("generate_needs_template"))
     histories: dict[str, list[Any]] = {}
     for number, line in enumerate(_read_lines()):
         try:
-            histories = {} if line == "/clear" else _take_turn(session, histories, line, system, number)
+            histories = {} if line == "/clear" else _take_turn(session, histories, line, number)
         except (KeyboardInterrupt, ProgramError) as error:
             if not sys.stdin.isatty():
                 raise
@@ -79,8 +82,7 @@ def run_chat(session: ChatSession, system: str | None) -> None:
 
 def print_completions(session: ChatSession, prompts: list[Prompt], as_json: bool) -> None:
     """Print each model's completion of each prompt."""
-    ignores_variables = session.chat_tokenizer.is_raw and any(prompt.variables for prompt in prompts)
-    for note in describe_prompts(prompts, [VARIABLES_FIELD] if ignores_variables else []):
+    for note in describe_prompts(prompts, session.chat_tokenizer.list_unread_fields(prompts)):
         _print_note(note)
     for number, prompt in enumerate(prompts):
         if not as_json:
@@ -122,6 +124,19 @@ def read_sampling(given: dict[str, Any], config_folder: Path | None = None) -> T
     return sampling
 
 
+def read_chat_flags(system: str | None, variables: str | None) -> ChatSettings:
+    """Return the values of --system and --chat-template-kwargs. Raises ValueError."""
+    return ChatSettings(read_system(system), read_object("--chat-template-kwargs", variables or {}))
+
+
+def _open_chat_tokenizer(folder: Path, trained: ChatSettings, **options: Any) -> ChatTokenizer:
+    chat_tokenizer = ChatTokenizer(folder, trained=trained, **options)
+    if trained and not chat_tokenizer.is_raw:
+        values = {"system": trained.system, VARIABLES_FIELD: trained.variables}
+        _print_note(Reason.of("generate_trained_settings", values=_encode_line(values)))
+    return chat_tokenizer
+
+
 def open_session(
     source: str,
     checkpoint: str | None,
@@ -139,7 +154,7 @@ def open_session(
         if has_base:
             files["base"] = locate_base(folder, hub)
         with files["model"].opening_tokenizer() as tokenizer:
-            chat_tokenizer = ChatTokenizer(tokenizer, **tokenizer_options)
+            chat_tokenizer = _open_chat_tokenizer(tokenizer, read_trained_settings(folder), **tokenizer_options)
             sampling = read_sampling(given, tokenizer if uses_config else None)
         for note in files["model"].describe_unreachable_rows():
             _print_note(note)
@@ -183,13 +198,11 @@ def _print_note(note: str) -> None:
     err.print(sanitize(note), soft_wrap=True)
 
 
-def _take_turn(
-    session: ChatSession, histories: dict[str, list[Any]], line: str, system: str | None, number: int
-) -> dict[str, list[Any]]:
+def _take_turn(session: ChatSession, histories: dict[str, list[Any]], line: str, number: int) -> dict[str, list[Any]]:
     """Return each model's own conversation after its answer."""
     extended = {label: [*histories.get(label, ()), {"role": "user", "content": line}] for label in session.models}
     for label, messages in extended.items():
-        completion = session.complete(label, Prompt(messages).with_system(system), number)
+        completion = session.complete(label, Prompt(messages), number)
         messages.append({"role": "assistant", "content": completion.text})
     return extended
 

@@ -14,7 +14,13 @@ Checkpoint = Annotated[
     str | None, typer.Option(help="a step, best or latest (default: best if the job has one, else latest)")
 ]
 Base = Annotated[bool, typer.Option("--base", help="also show the base model's answer")]
-System = Annotated[str | None, typer.Option(help="system message; replaces that of a prompt")]
+System = Annotated[
+    str | None, typer.Option(help="system message, or FILE.txt; replaces that of a prompt and of the training")
+]
+TemplateArguments = Annotated[
+    str | None,
+    typer.Option(help="arguments of the chat template as JSON; override those of a prompt and of the training"),
+]
 Think = Annotated[bool | None, typer.Option("--think/--no-think", help="set the chat template's enable_thinking")]
 GenerationConfig = Annotated[
     bool,
@@ -38,6 +44,7 @@ def chat(
     base: Base = False,
     system: System = None,
     think: Think = None,
+    chat_template_kwargs: TemplateArguments = None,
     generation_config: GenerationConfig = False,
     max_new_tokens: MaxNewTokens = None,
     temperature: Temperature = None,
@@ -52,8 +59,11 @@ def chat(
 
     options = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k, "top_p": top_p}
     options |= {"repetition_penalty": repetition_penalty, "seed": seed}
-    session = completions.open_session(source, checkpoint, base, threads, options, generation_config, thinks=think)
-    completions.run_chat(session, system)
+    given = completions.read_chat_flags(system, chat_template_kwargs)
+    session = completions.open_session(
+        source, checkpoint, base, threads, options, generation_config, thinks=think, given=given
+    )
+    completions.run_chat(session)
 
 
 @command
@@ -66,6 +76,7 @@ def generate(
     base: Base = False,
     system: System = None,
     think: Think = None,
+    chat_template_kwargs: TemplateArguments = None,
     raw: Annotated[bool, typer.Option("--raw", help="continue the prompts without a chat template")] = False,
     generation_config: GenerationConfig = False,
     max_new_tokens: MaxNewTokens = None,
@@ -85,9 +96,10 @@ def generate(
     options |= {"repetition_penalty": repetition_penalty, "seed": seed}
     if not prompts.is_file():
         raise ValueError(f"PROMPTS is {prompts}, which is not a regular file; save the prompts to a file")
-    records = [prompt.with_system(system) for prompt in read_prompts(prompts)]
+    records = read_prompts(prompts)
+    given = completions.read_chat_flags(system, chat_template_kwargs)
     session = completions.open_session(
-        source, checkpoint, base, threads, options, generation_config, thinks=think, is_raw=raw
+        source, checkpoint, base, threads, options, generation_config, thinks=think, given=given, is_raw=raw
     )
     if session.chat_tokenizer.is_raw and not raw:
         err.print("the model has no chat template, so it continues the prompts as plain text")

@@ -33,7 +33,7 @@ function showStatus(message, lines = [], isError = false) {
 const splitLines = (text) => text.split("\n").filter((line) => line.trim());
 
 function readValue(input) {
-  if (input.tagName === "TEXTAREA") return splitLines(input.value);
+  if (input.tagName === "TEXTAREA" && !("text" in input.dataset)) return splitLines(input.value);
   if (input.type === "number") return input.valueAsNumber;
   return input.tagName === "SELECT" ? BOOLEANS.get(input.value) ?? input.value : input.value.trim();
 }

@@ -27,6 +27,10 @@ UNKNOWN_PRETRAINING_OPTION = re.compile(
     r"\b(?:lr_schedule|Context\.VocabCrossEntropy|Context\.mixture)\(\) got an unexpected keyword argument "
     r"'(cooldown_floor|z_loss|validation)'"
 )
+UNKNOWN_CHAT_SETTING = re.compile(
+    r"\b(?:Context\.text_dataset|HuggingFace\.__init__)\(\) got an unexpected keyword argument "
+    r"'(system|chat_template_kwargs)'"
+)
 UNKNOWN_TOKEN_FORMAT = re.compile(
     r"\.bin has no [^/]*\.idx beside it|has no \.bin, \.idx or \.npy files, only [^;]*\.ds\b"
 )
@@ -52,6 +56,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
     if failure and (match := UNKNOWN_PRETRAINING_OPTION.search(failure.summary)):
         yield Feature.PRETRAINING_OPTIONS, Reason.of("argument_node_too_old", name=match[1])
+    if failure and (match := UNKNOWN_CHAT_SETTING.search(failure.summary)):
+        yield Feature.CHAT_SETTINGS, Reason.of("argument_node_too_old", name=match[1])
     if failure and UNKNOWN_TOKEN_FORMAT.search(failure.summary):
         yield Feature.PRETRAINING_OPTIONS, Reason.of("token_format_node_too_old")
 

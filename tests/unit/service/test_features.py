@@ -140,6 +140,12 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_cooldown_floor():
     assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="cooldown_floor")
 
 
+def test_a_host_of_release_0_5_0_is_named_if_it_lacks_the_system_prompt():
+    failure = Failure("user", "TypeError: Context.text_dataset() got an unexpected keyword argument 'system'", "", 0)
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.CHAT_SETTINGS}, failure=failure)})
+    assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="system")
+
+
 def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     old = set(Feature) - {Feature.PRETRAINING}
 

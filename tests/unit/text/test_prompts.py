@@ -7,6 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tests.messages import has_code
 from tests.unit.text.conftest import chat, list_codes, write_records
 from workers.common.errors import ProgramError
 from workers.text.dataset import TextOptions, preview
@@ -28,14 +29,14 @@ def load(ctx, model, tmp_path):
 @pytest.mark.parametrize(
     ("record", "template", "text", "prompt", "codes"),
     [
-        ({"prompt": USER, "input": "x", "messages": USER * 2}, None, RENDERED, USER, []),
+        ({"prompt": USER, "input": "x", "messages": USER * 2}, None, RENDERED, USER, ["prompts_fields_unread"]),
         ({"prompt": USER}, "plain", "<s>2+2?", USER, ["text_template_replaced"]),
-        ({"prompt": "2+2?", "question": "x"}, None, "<s>2+2?", "2+2?", ["prompts_as_text"]),
+        ({"prompt": "2+2?", "question": "x"}, None, "<s>2+2?", "2+2?", ["prompts_as_text", "prompts_fields_unread"]),
         ({"prompt": RENDERED}, None, RENDERED, RENDERED, []),
         ({"prompt": "2+2?"}, "default", RENDERED, USER, []),
         ({"question": "2+2?"}, None, RENDERED, USER, ["prompts_as_chat"]),
         ({"question": "2+2?"}, "plain", "<s>2+2?", "2+2?", []),
-        (chat("2+2?", "4"), None, RENDERED, USER, ["prompts_answer_removed"]),
+        (chat("2+2?", "4"), None, RENDERED, USER, ["prompts_answer_removed", "prompts_answer_column"]),
     ],
 )
 def test_a_prompt_is_a_conversation_or_plain_text(load, model, record, template, text, prompt, codes):  # noqa: PLR0913
@@ -43,6 +44,19 @@ def test_a_prompt_is_a_conversation_or_plain_text(load, model, record, template,
     [sample] = data.train
     assert (Tokenizer(model).decode(sample.ids.tolist()), sample.prompt) == (text, prompt)
     assert (data.counts.length, data.validation, list_codes(data.notes)) == (len(sample.ids), None, codes)
+
+
+def test_prompts_get_the_notes_of_conversations(load):
+    answers = [{"role": "assistant", "content": "a"}] * 2
+    records = chat(RENDERED), chat(" "), {"prompt": USER + answers + USER}, {"prompt": f"{RENDERED}4</s>"}
+    codes = ["text_preformatted", "text_empty_prompt", "text_consecutive_answers", "prompts_finished"]
+    assert list_codes(load(*records, mask_empty_think=True).notes) == [*codes, "prompts_mask_unused"]
+
+
+def test_fields_that_only_own_rewards_can_read_are_named(load):
+    expected = {"question": "2+2?", "solution": "4", "reward_model": {"ground_truth": "4"}, "id": 1, "context": None}
+    data = load({"prompt": USER, "input": "x", "choices": [3, 4], "weight": 0} | expected)
+    assert has_code(data.notes[1], "prompts_fields_unread", fields="'input', 'choices', 'weight'")
 
 
 def test_all_prompts_have_the_same_columns(load):
@@ -78,7 +92,8 @@ def test_a_long_prompt_is_dropped_and_equal_prompts_stay_in_one_split(load):
     records = [{"prompt": text, "answer": index} for index, text in enumerate(["a", "bb", "a", "bb", "cccc"])]
     data = load(*records, length=4, validation=0.5, group_duplicates=True, template="plain")
     assert sorted([each.text for each in split] for split in (data.train, data.validation)) == [["a"] * 2, ["bb"] * 2]
-    assert (data.counts.length, data.counts.dropped, list_codes(data.notes)) == (3, 1, ["prompts_dropped_long"])
+    assert (data.counts.length, data.counts.dropped) == (3, 1)
+    assert list_codes(data.notes) == ["prompts_dropped_long", "prompts_answer_column"]
 
 
 def test_completions_end_at_every_stop_token_and_decode_without_special_or_unknown_ids(load, model):

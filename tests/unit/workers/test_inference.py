@@ -20,6 +20,7 @@ from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion, generate_tokens
 from workers.inference.folder import ModelFiles
 from workers.inference.sampling import TokenSampling
+from workers.text.chat_settings import ChatSettings
 from workers.text.prompts import Prompt, read_evaluation_prompts, read_prompts
 
 USER = {"role": "user", "content": "你好, a"}
@@ -73,7 +74,7 @@ def test_the_stop_tokens_of_the_export_end_an_answer(folder):
 def test_each_model_of_a_chat_has_its_own_history(folder, monkeypatch, capsys):
     both = {"model": Scripted(folder, "new</s>"), "base": Scripted(folder, "old</s>")}
     monkeypatch.setattr(sys, "stdin", io.StringIO("a\n\nb\n/clear\nc\n"))
-    run_chat(ChatSession(both, ChatTokenizer(folder), TokenSampling(9)), "S")
+    run_chat(ChatSession(both, ChatTokenizer(folder, given=ChatSettings("S")), TokenSampling(9)))
     assert capsys.readouterr().out == "model: new\nbase: old\n" * 3
     assert both["base"].prompts[1:] == [
         "system:\nS</s>user:\na</s>assistant:\nold</s>user:\nb</s>assistant:\n",

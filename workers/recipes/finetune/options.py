@@ -1,5 +1,6 @@
 """The declaration of an option, and validation of the values in `params` and config.json."""
 
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -9,6 +10,7 @@ from typing import Any, get_args
 KINDS: Mapping[Any, type] = {
     **{annotation: kind for kind in (bool, int, float, str) for annotation in (kind, kind | None)},
     Sequence[str]: list,
+    Mapping[str, Any] | None: dict,
 }
 """The annotations that an option can have."""
 FINETUNE = "finetune"
@@ -34,6 +36,8 @@ class Option:
     """Further CLI flags."""
     is_file: bool = False
     """Whether the value names a data file, which the CLI, the SDK and the web form upload."""
+    is_multiline: bool = False
+    """Whether the web form accepts line breaks in the value."""
     is_fixed: bool = False
     """Whether a job that resumes from a checkpoint must keep the value."""
     is_basic: bool = False
@@ -58,6 +62,8 @@ class Option:
             value = read_number(name, value)
         elif self.kind is list:
             value = tuple(part.strip() for item in read_strings(name, value) for part in item.split(","))
+        elif self.kind is dict:
+            value = read_object(name, value)
         else:
             expected = "true or false" if self.kind is bool else "a string; put it in quotes"
             require(isinstance(value, self.kind), name, value, expected)
@@ -112,6 +118,18 @@ def read_number(name: str, value: Any) -> float:
         number = float(value)
     require(0 <= number < math.inf and not isinstance(value, bool), name, value, "a number of at least 0")
     return number
+
+
+def read_object(name: str, value: Any) -> dict[str, Any]:
+    """Return a mapping, which may be given as JSON text."""
+    parsed: Any = None
+    with suppress(TypeError, ValueError, RecursionError):
+        given = json.loads(value) if isinstance(value, str) else value
+        parsed = json.loads(json.dumps({**given}, allow_nan=False, ensure_ascii=False).encode())
+    require(parsed is not None, name, value, 'a JSON object, such as {"enable_thinking": false}')
+    is_quoted = any(isinstance(item, str) and item.lower() in ("true", "false") for item in parsed.values())
+    require(not is_quoted, name, value, "true and false without quotes")  # a template takes "false" as true
+    return dict(parsed)
 
 
 def read_strings(name: str, value: Any) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ web form.
 """
 
 import math
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
@@ -54,6 +55,8 @@ RENAMES = (
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 STEPS_OR_FRACTION = (lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps")
 NUMBERS = (lambda value: all(map(_is_number, value)), "numbers, separated by commas")
+SYSTEM_FILE = re.compile(r"(\S+|(\.{0,2}/|\w:\\).*)\.txt")
+"""A value of --system that names a file, unlike a sentence that ends with a file's name."""
 ON_POLICY = ("grpo", "distill")
 """The objectives that train on the model's own completions."""
 ROLLOUT_OPTIONS = (
@@ -70,6 +73,13 @@ OWN_OPTIONS = {
     "distill": (*ROLLOUT_OPTIONS, "teacher", "teacher_revision"),
 }
 """The options that other objectives refuse."""
+COUNTERPARTS = {
+    "sft": {"max_completion_length": "length", "max_validation": "validation"},
+    "dpo": {"max_completion_length": "length", "max_validation": "validation", "kl_beta": "dpo_beta"},
+    "grpo": {"dpo_beta": "kl_beta", "teacher": "reward"},
+    "distill": {"reward": "teacher"},
+}
+"""For each objective, its own option in place of one that it refuses."""
 GRPO_LEARNING_RATE = 1e-6
 GRPO_LORA_LEARNING_RATE = 1e-5
 DISTILL_LEARNING_RATE = 1e-5
@@ -212,15 +222,16 @@ class Params:
             "Model",
             ("LoRA targets", "LoRA 目标层"),
             (
-                "comma-separated projections, or all-linear; with latent attention, the default means q_b_proj "
-                "(or q_proj) and kv_b_proj",
-                "以英文逗号分隔的投影层名称，或 all-linear；对于潜在注意力（MLA），"
-                "默认值指 q_b_proj（或 q_proj）和 kv_b_proj",
+                "comma-separated projections, or all-linear; by default q_proj,v_proj, or with latent attention "
+                "the dense MLPs and the shared experts",
+                "以英文逗号分隔的投影层名称，或 all-linear；默认为 q_proj,v_proj，"
+                "使用潜在注意力（MLA）的模型默认为稠密 MLP 和共享专家",
             ),
             choices=(*PROJECTIONS, "all-linear"),
             is_fixed=True,
+            shows_default=False,
         ),
-    ] = ("q_proj", "v_proj")
+    ] = ()
     lora_dropout: Annotated[
         float,
         Option(
@@ -263,6 +274,37 @@ class Params:
                 "replaces the model's chat template: chatml, alpaca, plain or, in the CLI, FILE.jinja",
                 "替换模型自带的对话模板：chatml、alpaca 或 plain",
             ),
+            commands=[FINETUNE],
+        ),
+    ] = None
+    system: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("System prompt", "系统提示词"),
+            (
+                "system message of each conversation that has none; in the CLI, also FILE.txt",
+                "用于所有自身没有系统消息的对话",
+            ),
+            check=(
+                lambda value: value.strip() and not SYSTEM_FILE.fullmatch(value),
+                "the text of a system message; only the flag --system reads a .txt file",
+            ),
+            is_multiline=True,
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
+    chat_template_kwargs: Annotated[
+        Mapping[str, Any] | None,
+        Option(
+            "Data",
+            ("Chat template arguments", "对话模板参数"),
+            (
+                'arguments of the chat template as JSON, such as {"enable_thinking": false}; records can override them',
+                '以 JSON 给出，如 {"enable_thinking": false}；记录自带的取值优先',
+            ),
+            is_fixed=True,
             commands=[FINETUNE],
         ),
     ] = None
@@ -696,8 +738,8 @@ class Params:
             "Rollouts",
             ("Reward timeout", "奖励超时"),
             (
-                "seconds for one call of a reward function, after which its rewards count as missing",
-                "单次调用奖励函数的秒数上限，超时后其奖励视为缺失",
+                "seconds for one call of a reward function; a completion that alone takes longer is not trained on",
+                "单次调用奖励函数的秒数上限；单独评分仍超时的回答不参与训练",
             ),
             check=POSITIVE,
             commands=[FINETUNE],
@@ -920,7 +962,7 @@ def _is_number(text: str) -> bool:
 def derive_teacher_params(params: Params, is_adapter: bool = False) -> Params:
     """Return the options with which the teacher is built. None of those that change the student applies."""
     adapter = params.teacher if is_adapter else None
-    return Params(adapter=adapter, lora_targets=(), blockwise_above=params.blockwise_above, parts=params.parts)
+    return Params(adapter=adapter, blockwise_above=params.blockwise_above, parts=params.parts)
 
 
 def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
@@ -970,7 +1012,13 @@ def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:
         options["rename_columns"] = _parse_renames(params.rename_columns)
         options["ignore_columns"] = tuple(params.ignore_columns)
         options["skip_bad_records"] = params.skip_bad_records
+    options |= select_chat_settings(params)
     return {**options, "vocab_size": vocab_size, "shrink": True, "group_duplicates": True, "strict": True}
+
+
+def select_chat_settings(params: Params) -> dict[str, Any]:
+    """Return the arguments that the dataset and the export share, if they are set: nodes of 0.5.0 refuse them."""
+    return drop_nulls({"system": params.system, "chat_template_kwargs": params.chat_template_kwargs})
 
 
 def _parse_renames(items: Sequence[str]) -> dict[str, str]:
@@ -1081,7 +1129,8 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     objective = values.get("objective", Params.objective)
     for name in values:
         if owners := [owner for owner, names in OWN_OPTIONS.items() if name in names]:
-            expected = f"{' or '.join(map(repr, owners))}, because params.{name} is set"
+            remedy = _suggest_counterpart(objective, name)
+            expected = f"{' or '.join(map(repr, owners))}, because params.{name} is set; with {objective!r}, {remedy}"
             require(objective in owners, "params.objective", objective, expected)
     uses_lora = values.get("lora") or values.get("adapter")
     if objective == "dpo":
@@ -1103,6 +1152,11 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
         rate = GRPO_LORA_LEARNING_RATE if uses_lora else GRPO_LEARNING_RATE
         return {"learning_rate": rate, "warmup": 0.0, "schedule": "linear"} | values
     return values
+
+
+def _suggest_counterpart(objective: str, name: str) -> str:
+    other = COUNTERPARTS.get(objective, {}).get(name)
+    return f"use --{other.replace('_', '-')} (params.{other}) instead" if other else "omit that option"
 
 
 def require_context(params: Params, config: Mapping[str, Any], longest: int) -> None:
@@ -1144,12 +1198,12 @@ def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:
         for name in ("lora", "lora_alpha", "lora_targets", "frozen_layers"):
             value = values.get(name)
             require(not value, f"params.{name}", value, "no value, because the continued adapter determines it")
-        return {"learning_rate": LORA_LEARNING_RATE} | values | {"lora_targets": ()}
+        return {"learning_rate": LORA_LEARNING_RATE} | values
     rank = values.get("lora")
     if not rank:
         for name in sorted(name for name in values if name.startswith("lora_") and values[name]):
             require(rank, "params.lora", rank, f"a LoRA rank, because params.{name} is set")
-        return values | {"lora_targets": ()}
+        return values
     if "all-linear" in values.get("lora_targets", ()):
         values = values | {"lora_targets": PROJECTIONS}
     return {"learning_rate": LORA_LEARNING_RATE, "lora_alpha": 2.0 * rank} | values

@@ -20,7 +20,14 @@ from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
 from .options import require
-from .settings import Params, create_optimizer, derive_teacher_params, read_params, require_context
+from .settings import (
+    Params,
+    create_optimizer,
+    derive_teacher_params,
+    read_params,
+    require_context,
+    select_chat_settings,
+)
 
 if TYPE_CHECKING:
     from muster import Context
@@ -153,6 +160,7 @@ def declare_export(ctx: "Context", params: Params, setup: Setup) -> Any:
     return ctx.HuggingFace(
         **setup.export,
         **dropout,
+        **select_chat_settings(params),
         lora_alpha=setup.root.extension.alphas if params.adapter else (params.lora_alpha or None),
         modules_to_save=setup.root.list_saved_modules(),
         eval_prompts=ctx.asset(str(prompts)) if is_asset else prompts,

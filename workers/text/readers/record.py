@@ -77,6 +77,10 @@ class Record(dict[str, Any]):
         """The paths of synonymous fields whose contents were concatenated."""
         self.has_copied_answer = False
         """Whether the prompt contains the answer."""
+        self.copied: list[str] = []
+        """The prompt columns that are left out because they repeat the answer."""
+        self.is_conversation = False
+        """Whether the record is for a chat template, unlike plain text and token ids."""
 
     @classmethod
     def of_error(cls, error: ProgramError, file: str, line: int) -> "Record":
