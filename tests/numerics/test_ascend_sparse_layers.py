@@ -267,6 +267,7 @@ def test_a_deepseek_layer_has_at_most_180_kernels_and_float32_logits(worker, tmp
     model = MOONLIGHT_IN_GROUPS.change(**sizes, num_hidden_layers=2, first_k_dense_replace=0).write(tmp_path / "model")
     spec = describe_model("frozen-experts", is_npu=True)
     spec["params"] |= {"model": str(model), "config": {}, "length": 16}
+    spec["params"]["lora_targets"] = "q_proj,v_proj"  # so that the first attention has a backward pass
     trace = worker.call(run_without_profile, spec).trace
     # From one layer's attention to the next, in each pass.
     first, second, third, fourth = (at for at, name in enumerate(trace.launches) if "FlashAttention" in name)
