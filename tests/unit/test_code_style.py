@@ -1,4 +1,4 @@
-"""The style rules that Ruff lacks: one assignment per line, and no line that bypasses the formatter."""
+"""The style rules that Ruff lacks: one assignment per line, no bypass of the formatter, and relative late imports."""
 
 import ast
 import re
@@ -18,6 +18,8 @@ USER_CODE = (
     "tests/numerics/python_blocks.py",
 )
 """Programs that stand for users' code, whose idioms Muster must handle."""
+WITHOUT_USER_MODULES = "workers/inference/", "workers/tools/workload/"
+"""Code that never shares a process with a user's job folder."""
 UNFORMATTED = re.compile(r"# fmt: (skip|off)")
 
 
@@ -76,4 +78,32 @@ def test_only_unpacking_and_swapping_bind_several_names(source, lines):
 def test_the_code_follows_the_rules():
     found = {name: find_violations((ROOT / name).read_text("utf-8")) for name in list_sources()}
     assert len(found) > 1000
+    assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+def find_late_absolute_imports(source):
+    """Return the lines on which a function imports `workers`, which may be a module of the job folder by then."""
+
+    def list_modules(node):
+        if isinstance(node, ast.ImportFrom):
+            return [] if node.level else [node.module]
+        return [each.name for each in node.names] if isinstance(node, ast.Import) else []
+
+    statements = walk_statements(ast.parse(source))
+    functions = [node for node in statements if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    late = [node for function in functions for node in walk_statements(function)]
+    return sorted({node.lineno for node in late for name in list_modules(node) if name.split(".")[0] == "workers"})
+
+
+def test_late_absolute_imports_are_found():
+    source = "import workers\ndef f():\n from .workers import a\n import workers.b\n with a:\n  from workers import c"
+    assert find_late_absolute_imports(source) == [4, 6]
+
+
+@pytest.mark.slow
+def test_functions_import_the_workers_package_relatively():
+    names = [name for name in list_sources() if name.startswith("workers/")]
+    checked = [name for name in names if not name.startswith(WITHOUT_USER_MODULES)]
+    found = {name: find_late_absolute_imports((ROOT / name).read_text("utf-8")) for name in checked}
+    assert len(found) > 300
     assert {name: lines for name, lines in found.items() if lines} == {}

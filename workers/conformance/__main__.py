@@ -25,7 +25,7 @@ from workers.conformance.samples import DataSurvey
 def check(request: ReferenceRequest, target: Path) -> None:
     """Survey the job's data, and keep the latest verdict in `target`."""
     with freeze_imports(), deferring_scipy():
-        import workers.conformance.reference.verdicts  # noqa: F401 - before the fork, so that it is imported once
+        from .reference import verdicts  # noqa: F401 - before the fork, so that it is imported once
     survey = target.with_suffix(".survey")
     child = os.fork()
     if child == 0:
@@ -41,7 +41,7 @@ def check(request: ReferenceRequest, target: Path) -> None:
 
 def write_survey(request: ReferenceRequest, survey: Path, target: Path) -> None:
     """Write the survey of the job's data, or else a verdict to `target`."""
-    from workers.conformance.survey import take_survey
+    from .survey import take_survey
 
     with _skipping_on_errors(request, target):
         parts = read_recording(open_job_storage(request.work.storage), request.recording)
@@ -50,7 +50,7 @@ def write_survey(request: ReferenceRequest, survey: Path, target: Path) -> None:
 
 def compare(request: ReferenceRequest, survey: Path, target: Path) -> None:
     """Run the reference, and keep its latest verdict in `target`."""
-    from workers.conformance.reference.verdicts import compare_recording
+    from .reference.verdicts import compare_recording
 
     with _skipping_on_errors(request, target):
         surveyed = msgspec.msgpack.decode(survey.read_bytes(), type=DataSurvey)

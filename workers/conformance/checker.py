@@ -210,7 +210,7 @@ def create_recorder(engine: Step, inventory: ProgramInventory, spare_bytes: int,
     """Return the recorder for an execution mode."""
     if execution == "graph":
         return Recorder(engine, inventory, spare_bytes, is_graph=True)
-    from workers.conformance.block_recorder import create_block_recorder  # graph mode supports older MindSpore releases
+    from .block_recorder import create_block_recorder  # graph mode supports older MindSpore releases
 
     return create_block_recorder(engine, inventory, spare_bytes)
 

@@ -4,6 +4,7 @@ It reads its configuration, builds the program, runs the reproducibility probe, 
 """
 
 import contextlib
+import gc
 import logging
 import os
 import re
@@ -95,14 +96,13 @@ def run(channel: HostChannel, work: Work) -> None:
         set_socket_defaults(work.listen)
     # After the first report, because these imports take seconds in a rank that was not forked, as on an accelerator.
     with freeze_imports(), deferring_scipy():
-        from workers.collectives.links import listen
-        from workers.collectives.memory import open_memory
-        from workers.compute.device.arrays import LINK
-        from workers.compute.internals.compiler import report_compilations
-        from workers.data.seeding import freeze_objects
-        from workers.numerics.flat_buffer import aligned_zeros
-        from workers.rank.preparation import prepare
-        from workers.rank.session import Session
+        from ..collectives.links import listen
+        from ..collectives.memory import open_memory
+        from ..compute.device.arrays import LINK
+        from ..compute.internals.compiler import report_compilations
+        from ..numerics.flat_buffer import aligned_zeros
+        from .preparation import prepare
+        from .session import Session
 
     watch.lap("import")
     memory = open_memory()
@@ -112,7 +112,7 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.update_report(state="building")
     STARTUP.handler = lambda progress: channel.update_report(progress=progress)
     if work.goal == "plan":
-        from workers.rank.profiling.cost_profile import run_planning_job
+        from .profiling.cost_profile import run_planning_job
 
         with report_compilations():
             run_planning_job(work, channel, listener)
@@ -122,7 +122,7 @@ def run(channel: HostChannel, work: Work) -> None:
             prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
         watch.lap("build")
         channel.update_report(state="compiling")
-        freeze_objects()  # speeds up the collection that MindSpore runs before each compilation
+        gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
             digests = mark_step_rules(prepared.probe(page), work, has_scaler=prepared.step.model.scaler is not None)
     if not work.separates_releases:  # that controller then rejects a rank of another release at no cost to the job
@@ -215,6 +215,7 @@ def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
 
 def main(channel_number: int) -> int:
     """Run a rank on the given host socket descriptor and return its exit code."""
+    del sys.argv[1:]  # user code may parse the command line, also later in a forked data worker
     replace_output_streams()
     channel = HostChannel(socket.socket(fileno=channel_number), host_gone=lambda: os._exit(4))
     work = channel.take_work()

@@ -57,7 +57,7 @@ def open_home_storage(home: Path, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> Stor
 def _open_bucket(config: S3Config, timeouts: Timeouts, path: Path | None) -> Storage:
     """Return one storage per process, so that its connections are reused."""
     try:
-        from workers.common.storage.s3 import S3Storage
+        from .s3 import S3Storage
     except ImportError as error:
         raise StorageRefused(Reason.of("s3_no_client", url=config.url, python=sys.executable)) from error
     return S3Storage(config, timeouts, path)

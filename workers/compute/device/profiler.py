@@ -34,7 +34,7 @@ class Operators:
         """
         from mindspore.profiler import ProfilerActivity, profile, tensorboard_trace_handler
 
-        from workers.compute.device.runtime import is_cpu_target
+        from .runtime import is_cpu_target
 
         if not is_cpu_target():
             return

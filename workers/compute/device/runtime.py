@@ -1,7 +1,7 @@
 """MindSpore runtime configuration: device, graph or PyNative mode, kernel threads and standalone parallel mode.
 
 If `build` changes the execution or parallel mode, it is reset. Leaving graph mode or standalone mode also gives a
-warning.
+warning, as does a request for the compiler cache, which stays off.
 """
 
 import os
@@ -47,10 +47,20 @@ def choose_device(threads: int, *, kind: DeviceKind = "cpu", pins_threads: bool 
 
 @cache
 def _choose_device_once(threads: int, kind: DeviceKind, pins_threads: bool) -> Mapping[str, str]:
+    disable_compiler_cache()
     device = get_device(kind)
     device.select()
     set_graph_mode(True)
     return device.configure(threads, pins_threads=pins_threads)
+
+
+def disable_compiler_cache() -> list[Reason]:
+    """Turn off MindSpore's compiler cache, which can return the wrong graph. Return a warning if it was requested."""
+    is_requested = os.environ.get("MS_COMPILER_CACHE_ENABLE") == "1" or ms.get_context("enable_compile_cache")
+    if not is_requested:
+        return []
+    ms.set_context(enable_compile_cache=False)  # overrides the variable
+    return [Reason.of("note_compiler_cache")]
 
 
 def describe_mindspore() -> tuple[Reason, ...]:
@@ -98,8 +108,8 @@ def read_clock() -> float:
 
 
 def reset_modes(execution: Execution) -> tuple[str, ...]:
-    """Reset the execution and parallel modes after `build`, and return warnings if they had changed."""
-    notes = []
+    """Reset the execution mode, parallel mode and compiler cache after `build`, with a warning for each change."""
+    notes = disable_compiler_cache()
     if execution == "graph" and not is_graph_mode():
         notes.append(Reason.of("note_pynative"))
     set_mode(execution)

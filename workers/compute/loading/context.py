@@ -55,6 +55,8 @@ def load(entry: str, code: Path) -> Callable[[Context], Any]:
     sys.path.insert(0, str(code))
     try:
         module = importlib.import_module(module_name)
+    except SystemExit as error:
+        raise ProgramError(Reason.of("refused_exit", entry=entry, status=repr(error.code))) from error
     except Exception as error:
         raise_if_fault(error)
         raise ProgramError(Reason.of("refused_import", name=repr(entry), why=repr(error))) from error
@@ -118,6 +120,8 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
     seed_everything(work.seed)
     try:
         program = function(Context(work.seed, work.params, code, hooks, work.shards * work.shard_batch))
+    except SystemExit as error:
+        raise ProgramError(Reason.of("refused_exit", entry=entry, status=repr(error.code))) from error
     except StorageError:
         raise  # not the program's fault
     except Exception as error:

@@ -2,7 +2,7 @@
 
 If user code has a package with the same name as one of Muster's, such as `workers`, Muster's modules are renamed in
 sys.modules and Muster's folder is removed from sys.path. Function-level imports in Muster that run later must therefore
-be relative.
+be relative, which tests/unit/test_code_style.py checks.
 """
 
 import contextlib
@@ -78,6 +78,8 @@ def prioritize_user_modules(code: Path) -> None:
                 importlib.import_module(found.name)  # its absolute imports would fail after the rename
         for name in [name for name in sys.modules if name == PACKAGE or name.startswith(f"{PACKAGE}.")]:
             _rename(sys.modules.pop(name), name)
+        if f"{main.__package__}.".startswith(f"{PACKAGE}."):  # for the relative imports of an entry point
+            main.__package__ = f"{RENAME_PREFIX}{main.__package__}"
 
 
 def _rename(module: ModuleType, name: str) -> None:

@@ -21,6 +21,6 @@ def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_p
     with explaining_errors(Path(work.code)):
         if work.execution == "graph":
             return prepare_graph(work, zeros, for_planning=for_planning)
-        from workers.rank.preparation.blocks import prepare_blocks  # older versions of MindSpore cannot import it
+        from .blocks import prepare_blocks  # older versions of MindSpore cannot import it
 
         return prepare_blocks(work, zeros)

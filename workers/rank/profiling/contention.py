@@ -121,8 +121,8 @@ def _generate_load(number: int, pipes: Sequence[tuple[Connection, Connection]]) 
 def _prepare_load(work: Work) -> Callable[[], object]:
     if work.execution == "graph":
         return create_micro_batch_runner(prepare(work).step)
-    from workers.compute.blocks.tracing import run_trace  # older versions of MindSpore cannot import them
-    from workers.rank.preparation.blocks import BlockPartitioner
+    from ...compute.blocks.tracing import run_trace  # older versions of MindSpore cannot import them
+    from ..preparation.blocks import BlockPartitioner
 
     program = BlockPartitioner(work, aligned_zeros).program
     return lambda: run_trace(program.blocks, program.traced.batch, program.traced.weights)

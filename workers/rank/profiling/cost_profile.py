@@ -101,8 +101,8 @@ def run_planning_job(work: Work, channel: HostChannel, listener: Listener) -> No
 
 
 def _profile_blocks(work: Work, others: Others) -> Survey:
-    from workers.rank.preparation.block_costs import profile_blocks  # older versions of MindSpore cannot import them
-    from workers.rank.preparation.blocks import BlockPartitioner
+    from ..preparation.block_costs import profile_blocks  # older versions of MindSpore cannot import them
+    from ..preparation.blocks import BlockPartitioner
 
     drop_library_pages()
     with explaining_errors(Path(work.code)):
@@ -221,7 +221,7 @@ def _read_rss() -> int:
 
 def _read_folder_work(folder: Path, changes: Sequence[str], scratch: str) -> Work:
     # Imported here because it needs PyYAML, which a job's own Python may lack.
-    from workers.common.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
+    from ...common.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
 
     try:
         fields = read_spec(folder, changes)
@@ -249,6 +249,7 @@ def main() -> int:
     parser.add_argument("--of-work", action="store_true", help="measure the work that comes on the standard input")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     arguments = parser.parse_args()
+    del sys.argv[1:]  # user code may parse the command line
     gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep the program's output out of the JSON
