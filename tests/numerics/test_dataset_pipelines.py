@@ -485,3 +485,13 @@ def test_a_compose_with_functions_draws_the_random_numbers_of_a_direct_call(ds):
             seed_sample(seed)
             composed = operations[0](pixels[0])
             assert np.array_equal(found, operations[1](*composed if isinstance(composed, tuple) else [composed]))
+
+
+def test_a_fixed_order_that_the_job_overrides_gets_a_note(ds):
+    def make_ordered():
+        return ds.NumpySlicesDataset(np.arange(8), ["x"], shuffle=False)
+
+    assert Job(make_ordered().batch(4)).notes == ["note_pipeline_order"]
+    assert Job(make_ordered(), shuffle=False).notes == []
+    assert Job(make_ordered().shuffle(8), held_out=make_ordered()).notes == []
+    assert Job(make_ordered().batch(4).shuffle(2)).notes == []

@@ -146,6 +146,8 @@ def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
         notes += each.column_notes or []
         if is_pipeline(each.dataset):
             notes += each.dataset.list_notes()
+    if is_pipeline(feed.dataset) and feed.dataset.is_order_overridden:
+        notes.append(Reason.of("note_pipeline_order"))
     is_final = all(each.keeps_order for each in feeds)
     notes += compare_orders((order for each in feeds for order in each.orders), is_final=is_final)
     tables = [each.dataset.headers for each in feeds if isinstance(each.dataset, Columns)]

@@ -56,11 +56,11 @@ class InheritedCollate:
             return False  # it pads, and each sample would get its own length
         try:
             unmixed = _list_columns(self._collate_unmixed(items))
-        except (ValueError, IndexError, AssertionError):  # it needs different samples, or a full batch
+            mixed = _list_columns(self._collate(copy_sample(items)))
+            has_same_shapes = [column.shape for column in unmixed] == [column.shape for column in mixed]
+            return has_same_shapes and not _is_random(self._collate_unmixed, items) and self._blends(items, unmixed)
+        except Exception:  # noqa: BLE001 - it needs different samples, or a full batch
             return False
-        mixed = _list_columns(self._collate(copy_sample(items)))
-        has_same_shapes = [column.shape for column in unmixed] == [column.shape for column in mixed]
-        return has_same_shapes and not _is_random(self._collate_unmixed, items) and self._blends(items, unmixed)
 
     def _blends(self, items: list[Any], unmixed: list[Any]) -> bool:
         """Return whether batches have new rows. A function that picks other samples as negatives only copies rows."""

@@ -22,6 +22,7 @@ from workers.data.collate import (
 )
 from workers.data.column_order import Order, check_orders
 from workers.data.dataset import Columns, as_indexable, is_pipeline, list_fields
+from workers.data.labels import select_labels
 from workers.data.mixture import Combined, Mixture, is_token_dataset, naming_source
 from workers.data.seeding import GENERATOR_MONITOR, seed_sample
 from workers.numerics.flat_buffer import aligned_empty
@@ -64,6 +65,7 @@ class Feed:
         self._transform = program.transform if training else None
         own_collate = None if training or program.evaluate is None else program.evaluate.collate
         self._collate = own_collate or program.collate
+        self.has_collate = self._collate is not None
         self._signature = read_signature(program.network, has_label=program.loss is not None)
         has_sums = not training and program.evaluate is not None and program.evaluate.sums is not None
         self._order_signature = replace(self._signature, has_label=True) if has_sums else self._signature
@@ -77,6 +79,8 @@ class Feed:
         """The names of the last batch's columns, if they have names but are passed by position."""
         self.column_notes: list[Reason] | None = None
         """How named columns were matched to the network's arguments. None until a batch has been read."""
+        self._names: Sequence[str] = ()
+        self._column_count = 0
         self._seed = seed
         self._first: tuple[Ids, int, tuple[Array, ...]] | None = None
         self.length = len(self.dataset)
@@ -121,6 +125,13 @@ class Feed:
         if self._first is None:
             self._first = fed.ids, epoch, tuple(array.copy() for array in fed.arrays)
         return fed
+
+    def find_labels(self) -> tuple[int, list[Reason]]:
+        """Return which of the last batch's columns has the labels, and notes. A separate loss's are last."""
+        if self._signature.has_label:
+            return self._column_count - 1, []
+        parameters = () if self.keywords else self._signature.positional
+        return select_labels(self._column_count, (self._names, parameters))
 
     def announce_first_batch(self) -> None:
         """Prepare `verify_first_batch`, so that it does not wait for remote samples."""
@@ -167,15 +178,20 @@ class Feed:
         with GENERATOR_MONITOR.aside():
             for name, source in mixture.announce_examples().items():
                 with naming_source(name):
-                    forms.setdefault(self._describe_batch(self._read_item(source, 0, 0), size), name)
+                    forms.setdefault(self._describe_batch(source, size), name)
         if len(forms) > 1:
             (one, first), (other, second), *_ = forms.items()
             raise ProgramError(Reason.of("mixture_sources_differ", first=first, one=one, second=second, other=other))
 
-    def _describe_batch(self, item: Any, size: int) -> str:
-        """Return the columns that copies of a sample give. `collate` may pad each batch to other lengths."""
+    def _describe_batch(self, source: Any, size: int) -> str:
+        """Return the columns that a source gives. `collate` may pad each batch to other lengths."""
         is_collated = self._collate is not None
-        arrays = self._form_batch([copy_sample(item) for _ in range(size if is_collated else 1)], 0, 0)
+        item = self._read_item(source, 0, 0)
+        count = size if is_collated else 1
+        try:  # copies save reads
+            arrays = self._form_batch([copy_sample(item) for _ in range(count)], 0, 0)
+        except Exception:  # noqa: BLE001 - `collate` may need distinct samples; its own errors recur
+            arrays = self._form_batch([self._read_item(source, at % len(source), 0) for at in range(count)], 0, 0)
         shapes = [["?"] * (array.ndim - 1) if is_collated else map(str, array.shape[1:]) for array in arrays]
         columns = ", ".join(f"{array.dtype}[{', '.join(shape)}]" for array, shape in zip(arrays, shapes, strict=True))
         has_names = isinstance(item, Mapping) and not is_collated
@@ -209,12 +225,16 @@ class Feed:
         if isinstance(batch, Mapping):
             match = match_columns(batch, self._signature, is_training=self._is_training)
             self.column_notes = match.notes
+            self._column_count = len(match.names)
+            self._names = [*map(str, match.names)]
             self._set_keywords(match.keywords)
             return tuple(batch[name] for name in match.names)
         columns = tuple(batch) if isinstance(batch, tuple | list) else (batch,)
         orders, is_final = self._find_orders(batch, sample)
         self.orders = tuple(order for order in orders if len(order) == len(columns))
         self.column_notes = [*check_orders(self.orders, self._order_signature, is_final=is_final)] if orders else []
+        self._column_count = len(columns)
+        self._names = self.orders[0] if is_final and self.orders else ()
         self._set_keywords(())
         return columns
 

@@ -18,7 +18,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.data.nodes import Rows, SubsetNode
 from workers.data.sources import Source
-from workers.data.structure import Need, Order, Scope, TreeBuilder, depends_on_order
+from workers.data.structure import Need, Order, Scope, TreeBuilder, depends_on_order, has_random_order
 from workers.numerics.sampling import Ids
 
 
@@ -106,6 +106,12 @@ class Pipeline:
         """Return what was decided about the pipeline. Raise ProgramError if it is unsupported."""
         len(self)  # builds the tree of nodes, which adds the notes
         return self._builder.notes
+
+    @property
+    def is_order_overridden(self) -> bool:
+        """Whether the job shuffles rows that the pipeline yields in a fixed order, and no other note says so."""
+        is_noted = "note_sampler_order" in map(kind_of, self.list_notes())
+        return self._shuffle and not is_noted and not has_random_order(self.original)
 
     @property
     def is_drawn_per_epoch(self) -> bool:

@@ -165,7 +165,7 @@ class TreeBuilder:
             case operations.ProjectDataset():
                 return RenameNode(self._build_input(dataset, need), {name: name for name in dataset.columns}, True)
             case operations.RepeatDataset():
-                trees = dataset.count if _is_random(dataset) else 1
+                trees = dataset.count if has_random_order(dataset) else 1
                 return RepeatNode([self._build_input(dataset, need) for _ in range(trees)] * (dataset.count // trees))
             case operations.TakeDataset() | operations.SkipDataset():
                 return self._build_range(dataset, need)
@@ -202,7 +202,7 @@ class TreeBuilder:
             if isinstance(dataset, RANGE_OPERATIONS):
                 ranges.append(dataset)
             dataset = dataset.children[0]
-        if ranges and _is_random(dataset) and not _is_split_shuffle(dataset):
+        if ranges and has_random_order(dataset) and not _is_split_shuffle(dataset):
             total = self.count(dataset)
             positions = range(total)
             for operation in reversed(ranges):
@@ -227,11 +227,11 @@ class TreeBuilder:
         if len(positions) == total and need.order is Order.ANY:
             return self._build_permuted(child, need) if child.is_shuffled() else self.build(child, need)
         rows = SubsetNode(self.build(child, replace(need, order=self._choose_order(child, need))), positions)
-        return self._reshuffle_part(rows, need) if is_part and _is_random(child) else rows
+        return self._reshuffle_part(rows, need) if is_part and has_random_order(child) else rows
 
     def _choose_order(self, dataset: Any, need: Need) -> Order:
         """Return the order in which an operation's rows are taken or skipped."""
-        is_drawn_once = need.scope is not Scope.EPOCH or not _is_random(dataset)
+        is_drawn_once = need.scope is not Scope.EPOCH or not has_random_order(dataset)
         is_permuted = need.order is Order.FIXED or (is_drawn_once and self._permutes)
         return Order.FIXED if is_permuted else Order.EXACT
 
@@ -276,7 +276,7 @@ class TreeBuilder:
     def _build_zip(self, dataset: Any, need: Need) -> Rows:
         # MindSpore gives all operations the same seed, so inputs with the same structure stay aligned.
         is_aligned = len({self._describe_order(child) for child in dataset.children}) == 1
-        if is_aligned and _is_random(dataset):
+        if is_aligned and has_random_order(dataset):
             self._add_note(Reason.of("note_aligned_zip"))
         if not is_aligned and need.order is Order.ANY:
             need = replace(need, order=Order.EXACT)
@@ -416,11 +416,11 @@ def _is_shuffled_concat(dataset: Any) -> bool:
     return is_concat and any(isinstance(value, ds.RandomSampler) for value in vars(dataset).values())
 
 
-def _is_random(dataset: Any) -> bool:
+def has_random_order(dataset: Any) -> bool:
     """Return whether an operation's rows or their order differ between MindSpore's epochs."""
     if isinstance(dataset, operations.MappableDataset):
         return any(map(samplers.is_random, samplers.list_samplers(dataset)))
     if not dataset.children:
         return bool(dataset.is_shuffled())
     is_shuffle = isinstance(dataset, operations.ShuffleDataset) and not _is_split_shuffle(dataset)
-    return is_shuffle or _is_shuffled_concat(dataset) or any(map(_is_random, dataset.children))
+    return is_shuffle or _is_shuffled_concat(dataset) or any(map(has_random_order, dataset.children))

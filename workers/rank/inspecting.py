@@ -12,6 +12,7 @@ import numpy as np
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.fingerprints import pack_names, unpack_names
+from workers.compute.device.trials import naming_trial
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.data.naming import name_samples, unpack_sample
@@ -183,7 +184,8 @@ def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measureme
 
     while len(ids) > 1:
         halves = ids[: len(ids) // 2], ids[len(ids) // 2 :]
-        first_score, second_score = map(score_half, halves)
+        with naming_trial(Reason.of("trial_repeated_samples")):
+            first_score, second_score = map(score_half, halves)
         is_whole_non_finite = score(whole) == math.inf
         has_non_finite_half = max(first_score, second_score) == math.inf
         if first_score == second_score or is_whole_non_finite != has_non_finite_half:

@@ -12,7 +12,7 @@ from workers.compute.engine.evaluation import batches_of_each_size, evaluate
 from workers.data.arrangement import arrange_data, list_data_notes, may_differ_from_release
 from workers.data.evaluation_batches import PREFETCH_SAMPLES, list_metric_names
 from workers.data.feed import Feed
-from workers.data.mixture import NamedParts
+from workers.data.mixture import Mixture, NamedParts
 from workers.program import Evaluation, Program
 
 X = np.arange(1, 23, dtype=np.float32).reshape(11, 2)
@@ -71,7 +71,18 @@ def pick_negatives(items):
     return inputs, np.roll(inputs, np.random.randint(1, len(items)), 0), labels
 
 
-@pytest.mark.parametrize("collate", [mix_full_batches, pick_negatives])
+def mix_distinct(items):
+    if len({item[0].tobytes() for item in items}) < len(items):
+        raise RuntimeError("a sample is repeated")
+    return mix(items)
+
+
+def test_the_check_of_a_mixture_accepts_a_collate_that_needs_distinct_samples():
+    feed = Feed(Mixture({"only": [*zip(X, Y, strict=True)]}), arrange(mix_distinct), 0)
+    assert len(feed.fetch(np.arange(BATCH), 0).arrays[0]) == BATCH
+
+
+@pytest.mark.parametrize("collate", [mix_full_batches, pick_negatives, mix_distinct])
 def test_a_collate_that_cannot_be_unmixed_is_kept_with_a_note(collate):
     program = arrange(collate)
     assert [*map(kind_of, list_data_notes(program, Feed((X, Y), program, 0), BATCH))] == ["note_collate_random"]

@@ -2,12 +2,15 @@
 
 import math
 import random
+import re
+from collections import namedtuple
 from types import SimpleNamespace
 
 import mindspore as ms
 import numpy as np
 import pytest
 from mindspore import Tensor, train
+from sklearn.metrics import accuracy_score, classification_report, confusion_matrix, f1_score
 
 from tests.messages import pattern
 from tests.unit.workers.test_collectives import members, together
@@ -44,8 +47,11 @@ def make_job(metrics, network=lambda x: x, dataset=(X, Y), drop_remainder=False,
 
 
 def compute(metrics, **options):
+    return evaluate_job(*make_job(metrics, **options))
+
+
+def evaluate_job(run, program):
     """Evaluate the later batches first, and send them as another rank would."""
-    run, program = make_job(metrics, **options)
     step = SimpleNamespace(model=SimpleNamespace(program=program), evaluate=run)
     store = OutputStore()
     records = evaluate(step, 2, BATCH, (1, 2), store) + evaluate(step, 2, BATCH, (0, 1), store)
@@ -135,6 +141,35 @@ def test_random_numbers_are_fixed_and_do_not_leak():
     assert np.random.random() == np.random.RandomState(5).random()
 
 
+class Updating(Recorder):
+    def __init__(self, read):
+        super().__init__()
+        self.read = read
+
+    def update(self, *inputs):
+        self.calls.append(self.read(*inputs))
+
+
+def read_pair(outputs, _):
+    _, logits = outputs
+    return logits.mean()
+
+
+def index_third(*inputs):
+    return inputs[2].asnumpy()
+
+
+def unpack_three(*inputs):
+    _, predicted, _ = inputs
+    return predicted.asnumpy()
+
+
+def count_three(*inputs):
+    if len(inputs) != 3:
+        raise ValueError("three inputs are needed")
+    return inputs[0].asnumpy()
+
+
 def keep_minimum(_, labels, seen=[]):  # noqa: B006 - the state is the mistake
     seen.append(labels[1] == 1)
     return min(seen)
@@ -152,6 +187,13 @@ def keep_minimum(_, labels, seen=[]):  # noqa: B006 - the state is the mistake
         ({"m": lambda outputs, _: outputs.asnumpy()}, {}, "metric_failed"),
         ({"m": train.F1()}, {"network": lambda x: (x, x)}, "metric_failed"),
         ({"m": train.Accuracy()}, {"network": lambda x: x[:, 0]}, "metric_failed"),
+        ({"m": accuracy_score}, {}, "metric_failed"),
+        ({"m": lambda outputs, labels: (outputs - labels).mean()}, {}, "metric_failed"),
+        ({"m": lambda outputs, _: outputs["logits"].mean()}, {}, "metric_failed"),
+        ({"m": lambda outputs, _: outputs["logit"].mean()}, {"network": lambda x: {"logits": x}}, "metric_failed"),
+        ({"m": lambda outputs, _: outputs[2].mean()}, {"network": lambda x: (x, x)}, "metric_failed"),
+        ({"m": read_pair}, {"network": lambda x: (x, x, x)}, "metric_failed"),
+        ({"m": Updating(index_third)}, {}, "metric_failed"),
         ({"m": train.ROC()}, {}, "metric_result"),
         ({"m": lambda *_: np.eye(3)}, {}, "metric_result"),
         ({"m": lambda *_: (0.5, 0.25)}, {}, "metric_result"),
@@ -181,6 +223,105 @@ def test_what_the_warm_up_batches_cannot_show_is_left_to_the_evaluation():
     assert start(metrics, "m") == ["note_metric_unchecked"]
     with pytest.raises(ProgramError, match=pattern("metric_failed", name="'m'", why="IndexError.*")):
         compute(metrics, dataset=(X, Y % 2))
+
+
+@pytest.mark.parametrize("read", [index_third, unpack_three, count_three, lambda loss, predicted, labels: 0])
+def test_a_metric_that_reads_a_third_input_is_refused_with_indexes_that_work(read):
+    with pytest.raises(ProgramError, match=pattern("metric_more_inputs", indexes=re.escape("[0, 1, 2]"))):
+        start({"m": Updating(read)}, network=lambda x: (x, x))
+    assert start({"m": Updating(read).set_indexes([0, 1, 2])}, network=lambda x: (x, x)) == []
+
+
+def count_true_positives(_, labels):
+    _, _, _, count = confusion_matrix(labels == 2, labels == 2).ravel()
+    return count
+
+
+def compute_auc(outputs, labels):
+    scores = outputs[1][:, 2]
+    return int((scores[labels == 2, None] > scores[labels != 2]).sum()) / int((labels == 2).sum() * (labels != 2).sum())
+
+
+class ThirdClass(Recorder):
+    def eval(self):
+        return np.bincount(np.concatenate([inputs[1].asnumpy() for inputs in self.calls]))[2]
+
+
+@pytest.mark.filterwarnings("ignore:A single label")
+@pytest.mark.parametrize("network", [lambda x: (x, x), lambda x: {0: x, 1: x}])
+@pytest.mark.parametrize(
+    "metric",
+    [
+        compute_auc,
+        count_true_positives,
+        ThirdClass(),
+        lambda _, labels: classification_report(labels, labels, output_dict=True)["2"]["recall"],
+        lambda _, labels: tuple(set(labels))[2],
+        lambda _, labels: (labels - Y).sum(),
+    ],
+)
+def test_a_metric_that_needs_more_samples_is_not_refused(metric, network):
+    assert start({"m": metric}, network=network) == ["note_metric_unchecked"]
+    assert math.isfinite(compute({"m": metric}, network=network)["eval_m"])
+
+
+def test_an_error_on_rolled_labels_is_not_reported():
+    pending = []
+
+    def score_matching(outputs, labels):
+        pending.append(len(labels))
+        if (outputs != labels).any():
+            raise TypeError("these labels belong to other samples")
+        return sum(pending.pop() for _ in range(len(pending)))
+
+    assert start({"m": score_matching}, dataset=(Y, Y)) == []
+    one_hot = X, np.eye(3, dtype=np.float32)[(Y + 1) % 3]
+    assert start({"m": train.Accuracy()}, dataset=one_hot) == []
+    assert compute({"m": train.Accuracy()}, dataset=one_hot)["eval_m"] == accuracy_score((Y + 1) % 3, X.argmax(1))
+
+
+def test_an_error_on_a_filled_batch_names_the_filling():
+    def network(x):
+        assert len(np.unique(x, axis=0)) == len(x)
+        return x
+
+    with pytest.raises(ProgramError, match=pattern("trial_filled_batch")):
+        start({"m": train.Accuracy()}, network=network, drop_remainder=True)
+
+
+OTHER = np.ones_like(Y)
+
+
+@pytest.mark.parametrize(
+    ("construct", "dataset", "noted"),
+    [
+        (lambda x, labels, mask: 0, {"x": X, "mask": OTHER, "labels": Y}, "labels"),
+        (lambda x, mask, labels: 0, {"labels": Y, "x": X, "mask": OTHER}, None),
+        (lambda x, labels=None, mask=None: 0, {"x": X, "labels": Y, "mask": OTHER}, None),
+        (lambda labels, x: 0, (Y, X), "labels"),
+        (lambda x, label_ids, label_mask: 0, (X, Y, OTHER), "label_ids"),
+        (lambda x, y, sample_weight: 0, (X, Y, OTHER), "y"),
+        (lambda *columns: 0, namedtuple("Columns", "x label domain")(X, Y, OTHER), "label"),
+        (lambda x, y, u: 0, (X, OTHER, Y), "u"),
+        (lambda source, target, gold: 0, (X, OTHER, Y), "gold"),
+        (lambda image, mask: 0, (X, Y), "mask"),
+        (lambda *columns: 0, (X, OTHER, Y), "#3"),
+    ],
+)
+def test_metrics_get_the_labels_in_any_column_order(construct, dataset, noted):
+    def run(arrays, number, keep_outputs):
+        keep_outputs(next(array for array in arrays if array.ndim == 2))
+        return 0.0, 1.0
+
+    metrics = {"f1": train.F1(), "accuracy": lambda logits, labels: (logits.argmax(1) == labels).mean()}
+    program = Program(
+        SimpleNamespace(construct=construct), list, dataset, evaluate=Evaluation(dataset, metrics=metrics)
+    )
+    found = evaluate_job(run, program)
+    assert found["eval_accuracy"] == accuracy_score(Y, X.argmax(1)) != accuracy_score(OTHER, X.argmax(1))
+    assert found["eval_f1"] == pytest.approx(f1_score(Y, X.argmax(1), average="macro"))
+    notes = "".join(warm_up_metrics(run, program, BATCH, None))
+    assert re.search(pattern("note_metric_labels", column=noted), notes) if noted else not notes
 
 
 def test_the_size_of_the_outputs_is_limited(monkeypatch):

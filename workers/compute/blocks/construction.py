@@ -98,7 +98,7 @@ class BlockProgram:
         self.traced = trace_network(self.blocks, batch, generate_weights(self.blocks, self._initial.fill))
         self._add_dependencies(batch, self.traced.examples)
 
-    def measure_loss(self, arrays: Sequence[Array], nudge: float, *, is_training: bool) -> Returned:
+    def measure_loss(self, arrays: Sequence[Array], nudge: float, *, is_training: bool, key: int = 0) -> Returned:
         """Return what the loss returns for a batch, with perturbed weights unless `nudge` is 0."""
         weights = dict(self.traced.weights)
         trained = sorted(self.optimizers.trained, key=lambda name: (weights[name].size, name))
@@ -108,7 +108,7 @@ class BlockProgram:
                 weights[name] = perturb(weights[name], nudge)
             else:  # a perturbed copy would take memory
                 weights[name] = generate_values(weights[name].shape, weights[name].dtype, -number)
-        forward = LossPass(self.blocks, MicroBatch((self.blocks.seed, -1, 0), len(arrays[0]), arrays))
+        forward = LossPass(self.blocks, MicroBatch((self.blocks.seed, -1, key), len(arrays[0]), arrays))
         with substituting_weights(self.blocks, weights), self.blocks.network.isolating_samples(is_training=is_training):
             try:
                 forward.run()

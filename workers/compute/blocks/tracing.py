@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
 from math import isfinite
 from typing import Any
 
@@ -54,6 +56,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.device.statistics import digest_in_place
+from workers.compute.device.trials import run_trial
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
@@ -316,6 +319,11 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
     return weights
 
 
+def has_generated_weights(blocks: BlockNetwork) -> bool:
+    """Return whether the trace runs on other values than the initial weights."""
+    return any(map(_is_generated, blocks.store.parameters.values()))
+
+
 def _is_generated(weight: Tensor) -> bool:
     return bool(weight.size > MAX_WATCHED_SIZE and (weight.dtype == float32 or has_half_storage(weight)))
 
@@ -389,7 +397,7 @@ def _trace_stateful(
     The state is harmless if two different passes give the same results in either order, and none depends on a counter.
     """
     state = blocks.structure.state
-    perturbed = _perturb(blocks, batch, weights)
+    perturbed = _select_perturbation(blocks, batch, weights)
     with state.restoring():
         perturbed_first = run_trace(blocks, *perturbed).arguments.digest()
         later = _run_again(blocks, batch, weights, changes).digest.hexdigest()
@@ -453,6 +461,20 @@ def _run_again(
         if kind_of(Reason.from_error(error)) == "blocks_unknown_source":  # a tensor of the earlier pass
             refuse_carried(changes)
         raise
+
+
+def _select_perturbation(
+    blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]
+) -> tuple[MicroBatch, Mapping[str, Array]]:
+    """Return the most different batch and weights that the program accepts. It may validate its inputs."""
+    halved, others = _perturb(blocks, batch, weights)
+    rolled = replace(halved, arrays=[np.roll(array, 1, axis=0) for array in batch.arrays])
+    for candidate in product((halved, rolled), (others, weights)):
+        with blocks.structure.state.restoring():
+            if run_trial(partial(run_trace, blocks, *candidate)) is not None:
+                return candidate
+        blocks.store.reattach(())
+    return replace(halved, arrays=batch.arrays), weights
 
 
 def _perturb(

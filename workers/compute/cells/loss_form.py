@@ -120,7 +120,10 @@ def settle_form(reader: LossReader, measure: Measure, sampling: Sampling) -> Los
         return LossForm(is_weighted=False)
 
     def measure_outputs(ids: Ids, repeats: int, nudge: float) -> Returned:
-        returned = measure(ids, repeats, nudge)
+        try:
+            returned = measure(ids, repeats, nudge)
+        except ProgramError as error:  # as from a `collate` that drops repeated samples; it is no verdict on the loss
+            raise ValueError("the program does not take these samples") from error
         reader.outputs |= returned.outputs
         return returned
 
@@ -164,7 +167,7 @@ def decide_form(measure: Measure, batches: Sequence[Ids], who: Reason) -> LossFo
     if not twice.is_pair:
         return _decide_terms(partial(measure, half, 1), once, twice, who)
     is_mean = once.first != 0 and _is_close(twice.first, once.first)
-    is_sum_and_weight = _is_doubled(once.second, twice.second) and not is_mean
+    is_sum_and_weight = is_doubled(once.second, twice.second) and not is_mean
     exceeds_sample_count = _is_count(once) and once.second > len(half)  # so it is no count of correct predictions
     if is_sum_and_weight and exceeds_sample_count:
         return LossForm(is_weighted=True)
@@ -184,10 +187,10 @@ def _decide_terms(measure: Callable[[float], Returned], once: Returned, twice: R
     """Decide for values that are no pair of scalars. Raise ProgramError if they begin with a sum and its weight."""
     if not twice.has_scalars:
         return LossForm(is_weighted=False)
-    may_be_weighted = twice.has_scalar_tensors and _is_doubled(once.second, twice.second) and not _is_mean(once, twice)
+    may_be_weighted = twice.has_scalar_tensors and is_doubled(once.second, twice.second) and not _is_mean(once, twice)
     if may_be_weighted and _find_variation(measure, once) is not Variation.CONTINUOUS:
         raise ProgramError(Reason.of("refused_values", who=who, count=twice.count))
-    sum_notes = (SUM,) if _is_doubled(once.first, twice.first) else ()
+    sum_notes = (SUM,) if is_doubled(once.first, twice.first) else ()
     return LossForm(False, (*_list_term_notes(twice, who), *sum_notes))
 
 
@@ -248,7 +251,8 @@ def _is_mean(once: Returned, twice: Returned) -> bool:
     return once.first != 0 and twice.first / once.first < SUM_GROWTH
 
 
-def _is_doubled(once: float, twice: float) -> bool:
+def is_doubled(once: float, twice: float) -> bool:
+    """Return whether a value has doubled, up to rounding."""
     return once != 0 and _is_close(twice, 2 * once)
 
 

@@ -4,7 +4,7 @@ They run micro-batches with perturbed weights or other batch sizes, and then res
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,9 +13,13 @@ from mindspore import Tensor, nn
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import make_loss_call
 from workers.compute.cells.loss_form import SUM, LossForm, Returned, describe_returned, perturb, settle_form
+from workers.compute.checks.loss_invariance import NUDGE, check_reduction, check_row_order
+from workers.compute.checks.python_semantics import restoring_python_state
+from workers.compute.checks.stage_runner import StageRunner
 from workers.compute.device.arrays import Value, make_tensor, to_host
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import set_graph_mode
+from workers.compute.device.trials import run_trial
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor
@@ -105,10 +109,29 @@ def check_loss(engine: Step, state: State) -> tuple[str, ...]:
     try:
         notes = (_describe_varying_shapes(engine),) if engine.model.program.collate is not None else ()
         is_single_loss = _compute_mean_loss(engine, ids)[1] == len(ids)
-        return (*notes, SUM if is_single_loss and _is_sum(engine) else "")
+        return (*notes, SUM if is_single_loss and run_trial(lambda: _is_sum(engine)) else "")
     finally:
         state.write(before)
         engine.drop_metrics()
+
+
+def check_invariance(engine: Step, state: State) -> list[Reason]:
+    """Return the warnings of loss_invariance.py for a rank without pipeline stages. This compiles no graph."""
+    model = engine.model
+    runner = StageRunner(engine, state)
+
+    def run_graph(arrays: Sequence[Array], key: int) -> float:
+        with runner.restoring(), restoring_python_state(model.program):
+            return runner.compute_graph_loss(NUDGE, arrays, key)
+
+    def run_python(arrays: Sequence[Array], key: int) -> float:
+        with runner.restoring(), runner.uncompiled(), restoring_python_state(model.program):
+            return runner.compute_python_loss(NUDGE, arrays, key)
+
+    return [
+        check_reduction(model.network, engine.feed, engine.sampling, run_python),
+        check_row_order(engine.feed, engine.sampling, model.precision, (run_graph, run_python)),
+    ]
 
 
 def find_non_finite_buffers(engine: Step, ids: Ids) -> set[str]:
@@ -157,14 +180,6 @@ def _is_sum(engine: Step) -> bool:
     last_ids = engine.sampling.list_ids_of_each_size()[-1]
     full_size = len(engine.sampling.ids(0, 0))
     if 2 * len(last_ids) > full_size:
-        return is_sum_by_name(engine.model.program.loss)
+        return False
     last_loss, full_loss = (_compute_mean_loss(engine, ids)[0] for ids in (last_ids, np.resize(last_ids, full_size)))
     return last_loss != 0 and full_loss / last_loss > 0.8 * full_size / len(last_ids)
-
-
-def is_sum_by_name(loss: object) -> bool:
-    """Return whether this is one of MindSpore's own losses, made with reduction='sum'."""
-    if not type(loss).__module__.startswith("mindspore."):
-        return False
-    is_sum = isinstance(loss, nn.LossBase) and loss.reduce and not loss.average
-    return bool(is_sum) or getattr(loss, "reduction", "") == "sum"

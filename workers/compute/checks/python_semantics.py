@@ -68,6 +68,16 @@ def list_functions(program: Program) -> list[CodeType]:
     return _list_code(capture_state(_list_roots(program)))
 
 
+@contextmanager
+def restoring_python_state(program: Program) -> Iterator[None]:
+    """Undo what the enclosed passes change in the Python objects that a program reaches."""
+    state = capture_state(_list_roots(program), MAX_COPIED_SIZE)
+    try:
+        yield
+    finally:
+        _restore(state)
+
+
 @dataclass(frozen=True, slots=True)
 class Trial:
     """What consecutive passes do as Python. Each output has one array for each of the rank's stages."""
@@ -249,13 +259,14 @@ class PythonCheck:
         if self._initial is None:
             return None
         try:
-            with preserving_generators(), self._runner.restoring(), self._runner.uncompiled():
-                compiled = capture_state(self._roots, MAX_COPIED_SIZE)
-                try:
-                    trial = self._run_passes(self._initial)
-                    return (self._run_without_draws(self._initial) if trial.draws else None) or trial
-                finally:
-                    _restore(compiled)
+            with (
+                preserving_generators(),
+                self._runner.restoring(),
+                self._runner.uncompiled(),
+                restoring_python_state(self._engine.model.program),
+            ):
+                trial = self._run_passes(self._initial)
+                return (self._run_without_draws(self._initial) if trial.draws else None) or trial
         except Exception as error:  # noqa: BLE001 - some code runs only when it is compiled
             raise_if_fault(error)
             log.info("the network does not run in PyNative mode, so graph mode is not compared with it: %r", error)

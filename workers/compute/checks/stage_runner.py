@@ -8,8 +8,8 @@ from unittest.mock import patch
 import numpy as np
 
 from workers.common.messages.reason import Reason
-from workers.compute.cells.graphs import make_loss_function
-from workers.compute.cells.loss_form import perturb
+from workers.compute.cells.graphs import make_loss_call, make_loss_function
+from workers.compute.cells.loss_form import describe_returned, perturb
 from workers.compute.device.arrays import make_tensor, read_tensor, to_host
 from workers.compute.device.runtime import set_graph_mode
 from workers.compute.engine.executor import MicroBatch
@@ -97,6 +97,26 @@ class StageRunner:
             output = self._executor.backward(batch, run, None).loss if boundary is None else to_host(boundary)
             outputs.append(np.array(output, np.float64).ravel())
         return outputs
+
+    def compute_python_loss(self, nudge: float, arrays: Sequence[Array], key: int) -> float:
+        """Return the first value of the only stage's loss, without dropout and batch statistics."""
+        model = self._model
+        self._begin(nudge)
+        model.reseed(self._engine.sampling.seed, 0, key)
+        call = make_loss_call(self._executor.stages[0].program)
+        try:
+            with model.network.isolating_samples(is_training=True):
+                return describe_returned(call(*(make_tensor(np.array(item)) for item in arrays))).first
+        finally:
+            model.transfer.bind()
+
+    def compute_graph_loss(self, nudge: float, arrays: Sequence[Array], key: int) -> float:
+        """Return the only stage's mean loss for a batch whose shape is compiled."""
+        self._begin(nudge)
+        batch = MicroBatch((self._engine.sampling.seed, 0, key), len(arrays[0]), arrays)
+        self._executor.forward(batch, 0, None)
+        output = self._executor.backward(batch, 0, None)
+        return output.loss / output.weight
 
     def _begin(self, nudge: float) -> MicroBatch:
         self._state.write(self._before)

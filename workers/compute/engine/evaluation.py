@@ -17,9 +17,10 @@ import numpy as np
 
 from workers.common.error_text import parse_graph_error
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Monitor
+from workers.compute.device.trials import naming_trial
 from workers.compute.engine.host_metrics import check_metrics, read_outputs
 from workers.compute.engine.step import Step
 from workers.data.evaluation_batches import EvaluationBatches, name_part_metric
@@ -33,6 +34,7 @@ ADDITIVE_TOLERANCE = 1e-2
 """The relative error of a batch's sum that rounding in 16 bits can explain."""
 FILLED_PASSES = 4
 """The passes of `_sum_filled_batch`."""
+FILLED = Reason.of("trial_filled_batch")
 BatchSums = tuple[tuple[float, ...], int]
 """A batch's sums and its number of samples."""
 RunBatch = Callable[[Sequence[Array], int, Callable[[Any], None] | None], Sequence[float] | None]
@@ -75,7 +77,8 @@ def warm_up_metrics(run: RunBatch, program: Program, batch: int, monitor: Monito
     if not store.batches:  # only the last pipeline stage has outputs
         return []
     check_output_size(min(each.nbytes * feed.length // each.samples for each in store.batches))
-    return check_metrics(program.evaluate, store.batches, monitor)
+    _, notes = feed.find_labels()
+    return notes + check_metrics(program.evaluate, store.batches, monitor)
 
 
 def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
@@ -84,9 +87,16 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
         feed, batches = open_evaluation(program, batch)
         for number in batches.select_each_size():
             ids = batches.list_ids(number)
-            if _needs_filling(program, batches, number):
-                ids = _fill(ids, batch, _find_filler(batches, number))
-            yield feed.fetch(ids, 0).arrays
+            is_filled = _needs_filling(program, batches, number)
+            with naming_trial(FILLED if is_filled else NOTHING):
+                arrays = feed.fetch(_fill(ids, batch, _find_filler(batches, number)) if is_filled else ids, 0).arrays
+            yield arrays
+
+
+def list_trials(program: Program, batch: int) -> list[Reason]:
+    """Return the reason for `naming_trial` for each of `batches_of_each_size`."""
+    _, batches = open_evaluation(program, batch)
+    return [FILLED if _needs_filling(program, batches, number) else NOTHING for number in batches.select_each_size()]
 
 
 def open_evaluation(program: Program, batch: int) -> tuple[Feed, EvaluationBatches]:
@@ -194,7 +204,8 @@ def _evaluate_batch(  # noqa: PLR0913
             return np.zeros(_count_sums(evaluation))
         check_sums(evaluation, values)
         if outputs:  # an interleaved stage may have traced the batch first
-            passes.append((outputs[-1], read_outputs(arrays[-1])))
+            place, _ = feed.find_labels()
+            passes.append((outputs[-1], read_outputs(arrays[place])))
         return np.array(values, np.float64)
 
     ids = batches.list_ids(number)
@@ -232,6 +243,7 @@ def _fill(ids: Ids, batch: int, filler: int) -> Ids:
     return np.pad(ids, (0, batch - len(ids)), constant_values=filler)
 
 
+@naming_trial(FILLED)
 def _sum_filled_batch(compute_sums: Callable[[Ids], Array], ids: Ids, batch: int, filler: int) -> Array | None:
     """Return the sums of a short batch from full ones, or None if a sample's share depends on the others.
 

@@ -18,6 +18,8 @@ from workers.common.messages.reason import Reason, abridge, kind_of
 from workers.common.wire.protocol import Monitor
 from workers.compute.device.arrays import is_floating, to_host, to_numpy_type, view_tensor, wrap_array
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.trials import run_trial
+from workers.compute.engine.metric_errors import MAX_MISSING, gets_past, is_mistake, is_shape_mismatch, vary_structure
 from workers.data.evaluation_batches import add_part_names, list_monitored_metrics, name_part_metric
 from workers.data.evaluation_outputs import BatchOutputs, concatenate_batches, map_leaves
 from workers.data.seeding import preserving_generators, seed_sample
@@ -30,8 +32,6 @@ MAX_CLASSES = 100
 """A longer array is reported only as its mean."""
 MAX_KEYS = 1000
 """The limit on the size of a dict of results."""
-MISTAKES = AttributeError, ImportError, NameError, TypeError
-"""The errors that more samples or trained weights are not expected to remove."""
 Values = dict[str, float]
 
 
@@ -85,12 +85,14 @@ def merge_metrics(evaluation: Evaluation, from_sums: Values, results: Sequence[V
     return merged
 
 
-def _compute_metric(name: str, part: str, metric: Any, batches: Sequence[BatchOutputs], seed: int) -> Values:
+def _compute_metric(
+    name: str, part: str, metric: Any, batches: Sequence[BatchOutputs], seed: int, padding: int = 0
+) -> Values:
     arguments = () if is_metric_object(metric) else concatenate_batches(name, batches)
     try:
         with preserving_generators():
             seed_sample(seed)
-            result = metric(*arguments) if arguments else _update_metric(metric, batches)
+            result = metric(*arguments) if arguments else _update_metric(metric, batches, padding)
     except Exception as error:  # user code may raise anything
         raise_if_fault(error)
         label = repr(name_part_metric(name, part) if part else name)
@@ -98,11 +100,12 @@ def _compute_metric(name: str, part: str, metric: Any, batches: Sequence[BatchOu
     return _name_values(name, result)
 
 
-def _update_metric(metric: Any, batches: Sequence[BatchOutputs]) -> Any:
+def _update_metric(metric: Any, batches: Sequence[BatchOutputs], padding: int) -> Any:
+    """Return an object's result. `update` gets its last argument `padding` more times."""
     metric.clear()
     for batch in batches:
         if inputs := _select_inputs(metric, batch):
-            metric.update(*map_leaves(lambda array: wrap_array(np.array(array)), inputs))
+            metric.update(*map_leaves(lambda array: wrap_array(np.array(array)), inputs + inputs[-1:] * padding))
     return metric.eval()
 
 
@@ -179,13 +182,16 @@ def _try_repeatedly(name: str, metric: Any, batches: Sequence[BatchOutputs]) -> 
 
     Two inputs alternate, because a running maximum would not change on one.
     """
-    mislabelled = [replace(batch, labels=np.roll(batch.labels, 1)) for batch in batches]
+    mislabelled = [replace(batch, labels=np.roll(batch.labels, 1, axis=0)) for batch in batches]
     first = _try_metric(name, metric, batches)
     if isinstance(first, Reason):
         return first
-    second, third, fourth = (_try_metric(name, metric, each) for each in (mislabelled, batches, mislabelled))
-    is_repeatable = repr(first) == repr(third) and (isinstance(second, Reason) or repr(second) == repr(fourth))
-    if not is_repeatable:
+    second = run_trial(lambda: _compute_metric(name, "", metric, mislabelled, 0))
+    if second is None:  # the error may have kept the metric from resetting itself
+        run_trial(lambda: _compute_metric(name, "", metric, batches, 0))
+    third = _try_metric(name, metric, batches)
+    fourth = second and run_trial(lambda: _compute_metric(name, "", metric, mislabelled, 0))
+    if repr((first, second)) != repr((third, fourth)):
         raise ProgramError(Reason.of("metric_not_repeatable", name=repr(name)))
     return first
 
@@ -196,15 +202,41 @@ def _try_metric(name: str, metric: Any, batches: Sequence[BatchOutputs]) -> Valu
         return _compute_metric(name, "", metric, batches, 0)
     except ProgramError as error:
         reason = Reason.from_error(error)
-        if kind_of(reason) != "metric_failed" or _is_mistake(metric, error.__cause__):
+        cause = error.__cause__
+        if kind_of(reason) != "metric_failed" or cause is None:
+            raise
+        lacks_inputs = _lacks_inputs(metric, batches, cause)
+        outputs = batches[0].outputs
+        can_separate = getattr(metric, "indexes", ()) is None and isinstance(outputs, tuple | list | dict)
+        if lacks_inputs and can_separate:
+            indexes = str([*range(len(outputs) + 1)])
+            raise ProgramError(Reason.of("metric_more_inputs", name=repr(name), indexes=indexes)) from cause
+        if lacks_inputs or is_mistake(metric, cause) or _needs_other_outputs(metric, batches, cause):
             raise
         return reason
 
 
-def _is_mistake(metric: Any, error: BaseException | None) -> bool:
-    if type(metric).__module__.startswith("mindspore."):  # they validate each batch's shapes, and index its inputs
-        return isinstance(error, (*MISTAKES, ValueError, IndexError))
-    return isinstance(error, MISTAKES) and not isinstance(error, UnboundLocalError)
+def _lacks_inputs(metric: Any, batches: Sequence[BatchOutputs], error: BaseException) -> bool:
+    """Return whether `update` has failed because it reads more arguments than it gets."""
+    paddings = range(1, MAX_MISSING + 1) if is_metric_object(metric) else ()
+    return any(gets_past(error, _find_error(metric, batches, padding)) for padding in paddings)
+
+
+def _needs_other_outputs(metric: Any, batches: Sequence[BatchOutputs], error: BaseException) -> bool:
+    """Return whether a metric has failed because of the outputs' shape, number or keys."""
+    rows = batches[0].samples if is_metric_object(metric) else sum(batch.samples for batch in batches)
+    varied = ([replace(batch, outputs=each) for each in vary_structure(batch.outputs, error)] for batch in batches)
+    errors = (_find_error(metric, each) for each in zip(*varied, strict=False))
+    return is_shape_mismatch(error, batches[0], rows) or any(gets_past(error, other) for other in errors)
+
+
+def _find_error(metric: Any, batches: Sequence[BatchOutputs], padding: int = 0) -> BaseException | None:
+    """Return what a metric itself raises, if anything."""
+    try:
+        _compute_metric("", "", metric, batches, 0, padding)
+    except ProgramError as error:
+        return error.__cause__
+    return None
 
 
 def _check_monitor(

@@ -144,13 +144,7 @@ def _find_latent(  # noqa: PLR0913
     for region, part, (change, differ) in product(regions, range(parts), tests):
         producers = {path: groups for path, groups in plan.column_parallel.items() if path in region}
         changes = {path: _change_part(change, layers[path], groups, part, parts) for path, groups in producers.items()}
-        try:
-            changed = tracer.changed(changes, differ)
-        except Exception as error:  # the code between the layers has read the values
-            raise_if_fault(error)
-            log.info("the network fails if %s changes", sorted(producers), exc_info=True)
-            found |= region
-            continue
+        changed = tracer.changed(changes, differ)
         consumers = region - producers.keys()
         if not all(path in consumers and _is_within(features, part, parts) for path, features in changed.items()):
             found |= region

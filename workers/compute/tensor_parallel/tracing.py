@@ -12,6 +12,7 @@ from mindspore import Tensor, nn
 from workers.compute.cells.modes import capture_modes
 from workers.compute.device.arrays import make_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
+from workers.compute.device.trials import run_trial
 from workers.data.collate import bind_keywords, find_keywords
 from workers.numerics.state import Array
 from workers.program import Program
@@ -61,7 +62,10 @@ class DependencyTracer:
         `changes` perturbs the outputs of some layers. All other layers return their baseline outputs.
         """
         usual = self.usual
-        now = self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call]))
+        now = run_trial(lambda: self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call])))
+        if now is None:  # the code between the layers has read the values, so anything may depend on them
+            features = {path: np.ones(inputs[0].shape[-1], bool) for path, inputs in usual.inputs.items()}
+            return {**features, "": np.ones(1, bool)}
         found = {path: _find_features(map(differ, usual.inputs[path], inputs)) for path, inputs in now.inputs.items()}
         found[""] = np.array(
             [a.shape != b.shape or differ(a, b).any() for a, b in zip(usual.given, now.given, strict=True)]

@@ -1,7 +1,8 @@
 """Rank startup for `execution: blocks` and `eager`: traces the model, and allocates only this rank's parameters."""
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+import gc
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,26 +11,33 @@ import numpy as np
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.blocks.custom_gradients import may_correct_later_steps
 from workers.compute.blocks.sharded import ShardedExecutor
-from workers.compute.cells.loss_form import SUM, Returned, settle_form
+from workers.compute.blocks.tracing import has_generated_weights
+from workers.compute.cells.loss_form import Returned, settle_form
 from workers.compute.cells.modes import settle_modes
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.batch_statistics import check_single_sample
-from workers.compute.checks.loss_check import is_sum_by_name
+from workers.compute.checks.loss_invariance import NUDGE, check_reduction, check_row_order
 from workers.compute.checks.probe import mark_corrections
-from workers.compute.engine.evaluation import batches_of_each_size, check_sums, explaining_missing_loss, warm_up_metrics
+from workers.compute.device.trials import naming_trial
+from workers.compute.engine.evaluation import (
+    batches_of_each_size,
+    check_sums,
+    explaining_missing_loss,
+    list_trials,
+    warm_up_metrics,
+)
 from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
 from workers.compute.optimizers.lazy_rows import has_lazy_rows
 from workers.data.rollouts import Rollouts
-from workers.data.seeding import freeze_objects
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Ids
@@ -60,7 +68,7 @@ class BlockPartitioner:
         self.loaded = load_program(work, TensorParallelGroup())
         if self.loaded.hooks.marked:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
-        freeze_objects()  # MindSpore's compiler allocates enough objects to trigger full collections
+        gc.freeze()  # MindSpore's compiler allocates enough objects to trigger full collections
         self.loaded.notes.extend(settle_modes(get_root_cells(self.loaded.program)))
         self.program = BlockProgram(self.loaded.program, work)
         state = self.program.blocks.structure.state
@@ -118,8 +126,9 @@ class BlockPartitioner:
 
     def _trace_evaluation(self) -> None:
         if (evaluation := self.loaded.program.evaluate) is not None:
-            for arrays in batches_of_each_size(self.loaded.program, self._work.shard_batch):
-                with self._explaining(arrays), explaining_missing_loss(self.loaded.program):
+            batches = batches_of_each_size(self.loaded.program, self._work.shard_batch)
+            for arrays, trial in zip(batches, list_trials(self.loaded.program, self._work.shard_batch), strict=True):
+                with self._explaining(arrays, trial), explaining_missing_loss(self.loaded.program):
                     check_sums(evaluation, self.program.warm_up(arrays, is_training=False))
         elif isinstance(dataset := self.loaded.program.dataset, Rollouts) and dataset.evaluates_loss:
             arrays = self.loaded.feed.fetch(self.loaded.sampling.ids(0, 0), 0).arrays
@@ -137,8 +146,8 @@ class BlockPartitioner:
 
     def _check_training(self) -> None:
         loaded = self.loaded
-        if is_sum_by_name(loaded.program.loss):
-            loaded.notes.append(SUM)
+        if not self._work.is_newcomer:
+            self._check_invariance()
         if logs := self.program.traced.logs:
             loaded.notes.append(Reason.of("heard_note_logs", names=logs))
         notes = check_single_sample(
@@ -149,11 +158,24 @@ class BlockPartitioner:
         )
         loaded.notes.extend(notes)
 
+    def _check_invariance(self) -> None:
+        def compute(arrays: Sequence[Array], key: int) -> float:
+            return self.program.measure_loss(arrays, NUDGE, is_training=True, key=key).first
+
+        loaded = self.loaded
+        reduction = check_reduction(self.program.blocks.network, loaded.feed, loaded.sampling, compute)
+        order = check_row_order(loaded.feed, loaded.sampling, self._work.precision, [compute])
+        loaded.notes.extend(filter(None, (reduction, order)))
+
     def _fetch(self, ids: Ids) -> Sequence[Array]:
         return self.loaded.feed.fetch(ids, 0).arrays
 
-    def _explaining(self, arrays: Sequence[Array]) -> AbstractContextManager[None]:
-        return explaining_pass(Path(self._work.code), lambda: arrays, self._work.shard_batch)
+    @contextmanager
+    def _explaining(self, arrays: Sequence[Array], trial: Reason = NOTHING) -> Iterator[None]:
+        if not trial and has_generated_weights(self.program.blocks):
+            trial = Reason.of("trial_generated_weights")
+        with naming_trial(trial), explaining_pass(Path(self._work.code), lambda: arrays, self._work.shard_batch):
+            yield
 
     def _probe(self, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
         """Return digests that do not depend on the layout."""

@@ -8,15 +8,17 @@ from types import CodeType
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Work
 from workers.compute.cells.modes import settle_modes
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.cells.precision import add_boundary_casts
 from workers.compute.checks.batch_statistics import check_single_sample
-from workers.compute.checks.loss_check import check_loss, find_non_finite_buffers, settle_loss_forms
+from workers.compute.checks.loss_check import check_invariance, check_loss, find_non_finite_buffers, settle_loss_forms
 from workers.compute.checks.probe import mark_corrections, probe
 from workers.compute.checks.python_semantics import PythonCheck, list_functions
+from workers.compute.device.trials import naming_trial
 from workers.compute.engine.evaluation import warm_up_metrics
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.graph.construction import create_graph_executor, plan_stages
@@ -92,6 +94,9 @@ def _probe_and_check(
     with python.watching():
         digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss)
     prepared.notes.extend(python.conclude(prepared.notes, is_default=work.is_execution_default))
+    if checks_loss:
+        notes = check_invariance(prepared.step, prepared.state)
+        prepared.notes.extend(note for note in notes if note and note not in prepared.notes)
     if not work.is_newcomer:
         sampling = prepared.step.sampling
         find = partial(find_non_finite_buffers, prepared.step)
@@ -112,7 +117,8 @@ def probe_graphs(
     engine = prepared.step
     model = prepared.step.model
     assert isinstance(engine.executor, GraphExecutor)
-    with explaining_pass(code, lambda: engine.last_batch, engine.sampling.shard_batch):
+    trial = NOTHING if engine.executor.stages[-1].stage.is_first else Reason.of("trial_generated_inputs")
+    with naming_trial(trial), explaining_pass(code, lambda: engine.last_batch, engine.sampling.shard_batch):
         attributes = read_numeric_attributes(model.program.network)
         digests, notes = probe(engine, prepared.state, page)
         notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
