@@ -186,7 +186,7 @@ def _restore_process_state():
 
 @pytest.fixture(scope="module", autouse=True)
 def freeze_heap():
-    """Hide the objects of earlier tests from the heap scans of data loaders and script snapshots."""
+    """Hide the objects of earlier tests from garbage collections, such as those before compilations."""
     gc.collect()
     gc.freeze()
 

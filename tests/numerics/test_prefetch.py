@@ -30,7 +30,6 @@ RANK = os.getpid()
 
 @pytest.fixture(autouse=True)
 def _always_prefetch(monkeypatch):
-    monkeypatch.setattr(seeding, "_find_generators", list)
     monkeypatch.setattr(seeding.GENERATOR_MONITOR, "aside", None)
     monkeypatch.setattr(loader, "WINDOW_STEPS", 1)
     monkeypatch.setattr(loader, "WINDOW_SECONDS", 1e-9)

@@ -4,10 +4,8 @@ The global generators of NumPy, random, MindSpore and mindspore.dataset are seed
 sample. Generators that the program creates itself are not reseeded, so their use during loading is detected.
 """
 
-import gc
 import random
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import blake2b
@@ -15,7 +13,10 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.reachability import find_reachable
+
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+GLOBAL_GENERATORS = (np.random.mtrand._rand, vars(random)["_inst"])
 
 
 def seed_sample(*place: int) -> None:
@@ -61,27 +62,23 @@ class GeneratorMonitor:
     def __init__(self) -> None:
         self.aside: Callable[[], AbstractContextManager[None]] = nullcontext
         """A context that suppresses side effects while user code is rerun for comparison."""
-        self._others: list[Any] = []
+        self._earlier_modules = frozenset(sys.modules)
         self._known: list[Any] = []
         self._reads = 0
 
     def begin(self, aside: Callable[[], AbstractContextManager[None]]) -> None:
-        """Record the generators that exist before the program is imported, to exclude them."""
+        """Record the modules that are loaded before the program is imported, to exclude their generators."""
         self.aside = aside
         self._reads = 0
         self._known = []
-        with tempfile.NamedTemporaryFile():  # Python makes its generator of temporary names at the first use
-            self._others = _find_generators()
+        self._earlier_modules = frozenset(sys.modules)
 
-    def scan(self) -> None:
-        """Add the generators that the program has created since the last scan."""
-        seen = {id(item) for item in (*self._others, *self._known)}
-        self._known += [item for item in _find_generators() if id(item) not in seen]
-
-    def states(self) -> list[Any]:
-        """Return the states of the program's generators before a batch is read."""
-        if _is_power_of_two(self._reads + 1):  # rescan with exponential backoff: most exist after the first sample
-            self.scan()
+    def states(self, reader: Any) -> list[Any]:
+        """Return the states of the program's generators before `reader`, which refers to them, reads a batch."""
+        if _is_power_of_two(self._reads + 1):  # search with exponential backoff: most exist after the first sample
+            seen = {id(item) for item in (*GLOBAL_GENERATORS, *self._known)}
+            found = find_reachable([reader], GENERATORS, self._earlier_modules)
+            self._known += [item for item in found if id(item) not in seen]
         return [_state(item) for item in self._known]
 
     def needs_recheck(self, before: list[Any]) -> bool:
@@ -97,11 +94,6 @@ def _is_power_of_two(number: int) -> bool:
     return number & (number - 1) == 0
 
 
-def _find_generators() -> list[Any]:
-    # Compare the types: isinstance would fail for a weak proxy whose object is gone.
-    return [item for item in gc.get_objects() if type(item) in GENERATORS]
-
-
 def _state(generator: Any) -> Any:
     match generator:
         case np.random.Generator():
@@ -115,12 +107,6 @@ def _state(generator: Any) -> Any:
 
 GENERATOR_MONITOR = GeneratorMonitor()
 """The monitor for this process's program."""
-
-
-def freeze_objects() -> None:
-    """Call `gc.freeze`. It hides all present objects from later scans, so the program's generators are found first."""
-    GENERATOR_MONITOR.scan()
-    gc.freeze()
 
 
 def install_seeding(aside: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:

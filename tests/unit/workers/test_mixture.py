@@ -14,7 +14,6 @@ import pytest
 from tests.messages import has_code, pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import kind_of
-from workers.data import seeding
 from workers.data.arrangement import arrange_data, create_sampling, list_mixture_notes
 from workers.data.feed import Feed
 from workers.data.mixture import create_mixture
@@ -30,11 +29,6 @@ from workers.rank_hooks import RankHooks
 MICRO_BATCHES = 4
 SIZE = 2
 BATCH = MICRO_BATCHES * SIZE
-
-
-@pytest.fixture(autouse=True)
-def _skip_the_search_for_generators(monkeypatch):
-    monkeypatch.setattr(seeding, "_find_generators", list)
 
 
 def columns(first, count, dtype=np.int32):
