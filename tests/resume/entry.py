@@ -7,8 +7,22 @@ import runpy
 import sys
 import threading
 
+import msgspec
+
 from workers.compute.script.cells import Cells
+from workers.compute.script.state import CallState
 from workers.script import agreement, rank
+
+
+def omit_compilations():
+    capture = CallState.capture
+
+    def capture_old_fields(state):
+        data, problem = capture(state)
+        fields = msgspec.msgpack.decode(data)
+        return msgspec.msgpack.encode({name: fields[name] for name in ("delta", "rngs", "modes")}), problem
+
+    CallState.capture = capture_old_fields
 
 
 def run_and_exit(channel):
@@ -16,6 +30,8 @@ def run_and_exit(channel):
         agreement.POLL_INTERVAL_SECONDS = 0  # a pause takes effect at the chosen step
         if "OMITS_RENAMED" in os.environ:  # as release 0.4.0 does
             Cells.list_renamed = lambda self: None
+        if "OMITS_COMPILATIONS" in os.environ:  # as release 0.5.0 does
+            omit_compilations()
         rank.run_and_exit(channel)
     # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.
     sys.argv = ["train.py", os.environ["PLAIN_SHAPE"]]

@@ -17,6 +17,7 @@ from workers.numerics.state import sha256_of
 pytestmark = pytest.mark.mindspore
 
 GANS = ["pynative_gan", "pynative_gan_loop"]
+COMPILED = ["changing_constants", "pynative_constants", "warmed_noise"]
 RESUMED = [
     "stock",
     "schedule",
@@ -27,6 +28,10 @@ RESUMED = [
     "epoch_loop",
     "student",
     "cached_graph",
+    "compiled_constant",
+    "changing_constants",
+    "pynative_constants",
+    "gradient_function",
     "buffered_csv",
     "pynative",
     "pynative_scheduler",
@@ -43,7 +48,12 @@ RERUN = {
     "pynative_random_function": "the seeded operator StandardNormal",
     "renamed_directories": "renames a directory",
     "generator": "rates",
-    "compiled_constant": "factor",
+    "warmed_noise": "the seeded operator StandardNormal",
+    "pynative_warmed_noise": "the seeded operator StandardNormal",
+    "assigned_constant": "share the memory",
+    "new_assigned_constant": "share the memory",
+    "new_gradient_function": "after_grad",
+    "pynative_traced": "<lambda>",
     "dataset_callback": "the prefetching data pipeline",
     "sink": "dataset sink mode",
     "one_rank_opaque": "numbers",
@@ -58,7 +68,7 @@ RERUN_AT_RESTART = {
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
 EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
-REDUNDANT = {"callback_state", "student", "cached_graph", "random_function", *GANS}
+REDUNDANT = {"callback_state", "student", "cached_graph", "random_function", *GANS, *COMPILED}
 """Shapes that other tests in this file also interrupt."""
 
 
@@ -96,7 +106,7 @@ def check_interruption(job, reference, fault, point):
     if job.report.state != "finished":
         steps += steps_in(job.run().points())
     if not announced and fault == "kill" and job.files() != reference.files():
-        # Before the first checkpoint, the reference is a restart loop, in which ModelCheckpoint picks a new prefix.
+        # Before the first checkpoint, the reference is a restart loop, which appends to the first logs.
         assert result_of(job)["weights"] == result_of(reference)["weights"]
         reference = Job(job.servers, job.folder / "restarted", job.shape).kill_plain(point).run_plain()
     assert job.files() == reference.files(), (fault, point, job.events)
@@ -143,6 +153,44 @@ def test_interruption_after_the_last_step_of_a_call(new_job, plain, shape, fault
 @pytest.mark.parametrize("shape", GANS)
 def test_a_gan_whose_parameters_are_renamed_resumes_after_a_kill(new_job, plain, shape):
     check_interruption(new_job(shape), plain(shape), "kill", "0/step-6")
+
+
+def test_files_are_flushed_without_breaking_a_thread_of_the_script(new_job):
+    job = new_job("pynative_busy_thread").run("kill", "0/step-4")
+    assert "BROKEN THREAD" not in job.log.read_text()
+    assert job.run().points()[0] == "0/step-3"
+    assert "BROKEN THREAD" not in job.log.read_text()
+    assert job.files()["wrapped.csv"].split() == job.files()["hidden.txt"].split() == [*"123456", "end"]
+
+
+def test_graphs_keep_the_constants_of_their_first_compilation_through_two_kills(new_job, plain):
+    job = new_job("changing_constants").run("kill", "0/step-5")
+    assert job.run("kill", "1/step-1").points()[0] == "0/step-5"
+    assert job.run().points()[0] == "1/step-1"
+    assert job.files() == plain("changing_constants").files()
+
+
+def test_jit_functions_keep_the_constants_of_their_first_compilation(new_job, plain):
+    check_interruption(new_job("pynative_constants"), plain("pynative_constants"), "kill", "0/step-5")
+
+
+def test_noise_compiled_before_training_causes_a_rerun_with_the_same_file_names(new_job, plain):
+    check_interruption(new_job("warmed_noise"), plain("warmed_noise"), "kill", "1/step-3")
+
+
+def test_a_script_that_resumes_itself_does_not_overwrite_its_checkpoints(new_job):
+    job = new_job("pynative_own_checkpoints").run("kill", "0/step-5")
+    before = job.files()
+    assert before.items() < job.run().files().items()
+    assert {"out/net-1_3.ckpt", "out/net_1-1_3.ckpt"} < job.files().keys()
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("shape", "first_step"), [("cached_graph", 3), ("pynative_constants", 1)])
+def test_a_snapshot_without_compilations_is_rerun_only_if_a_constant_has_changed(new_job, plain, shape, first_step):
+    job = new_job(shape, variables=lambda rank: {"OMITS_COMPILATIONS": "1"}).run("kill", "0/step-3")
+    assert job.run().points()[0] == f"0/step-{first_step}"
+    assert job.files() == plain(shape).files()
 
 
 def test_renamed_parameters_of_an_earlier_release_cause_a_rerun(new_job, plain):

@@ -3,9 +3,6 @@
 Importing this module imports MindSpore, which the fork server does in advance.
 """
 
-import contextlib
-import gc
-import io
 import os
 import signal
 import socket
@@ -45,6 +42,7 @@ from workers.script.start_checkpoint import load_start
 from workers.script.tokenizing import run_tokenization
 from workers.script.training import Stopped, Training
 from workers.snapshot.secret_references import SECRET_REFERENCES
+from workers.snapshot.streams import OPEN_STREAMS
 
 FAILURE_UPLOAD_SECONDS = 30.0
 """How long the report of a script's failure waits for the upload of its files."""
@@ -126,7 +124,7 @@ def _join_generation(
     attempt.handles_notice = preemption.is_handled_by_script
     folder, files = open_workspace(attempt)
     training = Training(attempt, Cells(), files, gather, joined)
-    watch(training)
+    watch(training, files.recall_prefix)
     hooks.listen(training)
     rendezvous = _prepare_process_group(attempt)
     if member.rank == 0:
@@ -135,6 +133,7 @@ def _join_generation(
     attempt.begin()
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
+    OPEN_STREAMS.install()
     if training.wants_state:
         sys.addaudithook(files.observe_event)
     return _run(attempt, folder, training, rendezvous, output, preemption)
@@ -246,10 +245,7 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
 def _finalize_script() -> None:
     """Run the script's exit handlers and flush the files that it left open: a rank ends with os._exit."""
     running.run_exit_handlers()
-    for item in gc.get_objects():
-        if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(OSError, ValueError):  # closed or broken, which the interpreter ignores too
-                item.flush()
+    OPEN_STREAMS.flush()
 
 
 def _describe_failure(attempt: Attempt, summary: str, text: str) -> Failure:

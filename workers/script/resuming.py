@@ -1,7 +1,7 @@
 """The decision, after a script restarts, to resume a `Model.train` call from a snapshot or to rerun it.
 
 All ranks decide together, before anything is restored. Once a call is rerun, no later call uses a snapshot, so the
-fallback is always what a manual restart would do.
+fallback is what a manual restart would do, apart from the names of checkpoint files.
 """
 
 from collections.abc import Collection, Mapping
@@ -48,6 +48,8 @@ class Resumer:
         """Why the rest of this attempt cannot be restored exactly."""
         self.is_left_alone = not self._is_restoring
         """Whether the script is rerun even if resuming is forced."""
+        self.repeats_first_attempt = self._is_restoring
+        """Whether the script trains as in its first attempt, so that it may replace that attempt's checkpoint files."""
         self.job_step = 0
         """The job's step count at the position where the latest call starts or resumes."""
 
@@ -76,9 +78,19 @@ class Resumer:
         if self.wants_state:
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
+        if self.repeats_first_attempt:
+            self.repeats_first_attempt = self._agree_on_repetition(index, call)
         resumption = self._choose_resumption(index, call) if self._is_restoring else None
         self._is_restoring = resumption is not None and resumption.place.is_over
         return resumption
+
+    def _agree_on_repetition(self, index: int, call: Call) -> bool:
+        """Return whether no rank has read an earlier attempt's output, or has changed its first call."""
+        is_repeated = not self._files.stale_read
+        if index == 0:  # the inputs of later calls vary if training is not reproducible
+            inputs = f"{call.epochs} {call.start.steps} {self._inputs or self._cells.digest()}"
+            is_repeated &= self._files.first_values.recall(f"inputs on {self._ranks} ranks", inputs) == inputs
+        return are_equal(is_repeated, self._gather) and is_repeated
 
     def _inspect(self, call: Call) -> None:
         try:
@@ -128,17 +140,18 @@ class Resumer:
     def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
         snapshot = stored.snapshot
         is_forced = self._attempt.is_forced
-        apply, failure = self._prepare_restore(snapshot)
-        failure = agree_on_reason(failure, self._gather)
+        has_same_batches = (snapshot.ranks, snapshot.start) == (self._ranks, call.start)
+        apply, doubt = self._prepare_restore(snapshot, is_exact=has_same_batches)
+        failure = agree_on_reason(doubt if apply is None else "", self._gather)
         own_problem = snapshot.problem or self._find_mismatch(call, snapshot) or self._find_renamed(stored) or failure
-        why = agree_on_reason(own_problem, self._gather)
+        why = agree_on_reason(own_problem or doubt, self._gather)
         if why and not is_forced:
             if why.startswith((compact("heard_resume_other_inputs"), compact("heard_resume_other_output"))):
                 self.problem = why  # the next restart would differ in the same way
             self._report_rerun(why)
             return None
         self._check_ranks(snapshot.ranks, snapshot.is_apart)
-        is_exact = not failure and (snapshot.ranks, snapshot.start) == (self._ranks, call.start)
+        is_exact = not failure and has_same_batches
         place = convert_place(snapshot.place, call.epochs, call.start, has_state=not failure)
         if place is None:
             return None
@@ -164,13 +177,15 @@ class Resumer:
     def _own_files(self, snapshot: Snapshot) -> tuple[Version, ...]:
         return self._files.relocate(snapshot.files) if self._attempt.rank < snapshot.ranks else ()
 
-    def _prepare_restore(self, snapshot: Snapshot) -> tuple[Restore | None, str]:
-        """Return the function that restores the Python state, or why there is none."""
+    def _prepare_restore(self, snapshot: Snapshot, *, is_exact: bool) -> tuple[Restore | None, str]:
+        """Return the function that restores the Python state, and why there is none or its result may be wrong."""
         if self._state is None:
             return None, self.problem
         is_own = self._attempt.rank < snapshot.ranks
         try:
-            return self._state.prepare(snapshot.python, is_own=is_own, is_over=snapshot.place.is_over), ""
+            return self._state.prepare(
+                snapshot.python, is_own=is_own, is_over=snapshot.place.is_over, is_exact=is_exact
+            )
         except Exception as error:  # noqa: BLE001 - unpickling runs user code
             return None, _describe_error(error)
 

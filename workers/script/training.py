@@ -78,6 +78,11 @@ class Training:
         """Whether the Python state of the next call must be inspected."""
         return self._resumer.wants_state
 
+    @property
+    def repeats_first_attempt(self) -> bool:
+        """Whether the script trains as in its first attempt, instead of resuming itself."""
+        return self._resumer.repeats_first_attempt
+
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
         self._check_sharding(call)

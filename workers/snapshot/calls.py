@@ -26,8 +26,8 @@ class PythonState(Protocol):
     def capture(self) -> tuple[bytes, str]:
         """Return the serialized state, and why it is incomplete."""
 
-    def prepare(self, data: bytes, *, is_own: bool, is_over: bool) -> Restore:
-        """Deserialize a state without applying it."""
+    def prepare(self, data: bytes, *, is_own: bool, is_over: bool, is_exact: bool) -> tuple[Restore, str]:
+        """Deserialize a state. Return the function that applies it, and why the result may be wrong."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,22 +7,22 @@ script reads its own earlier output.
 
 import contextlib
 import filecmp
-import gc
-import io
 import json
 import os
 import re
 import shutil
 import threading
 import uuid
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from workers.snapshot.names import FirstValues
 from workers.snapshot.nodes import is_open
+from workers.snapshot.streams import OPEN_STREAMS
 
 MAX_COPY_BYTES = 256 << 20
 RETAINED_SNAPSHOTS = 3
@@ -31,7 +31,6 @@ WRITER_THREADS = ("MainThread", "asyn_save_ckpt")
 NUMBERED_CHECKPOINT = re.compile(r"-\d+_\d+\.(ckpt|safetensors)$")
 """`ModelCheckpoint` counts these files to rotate them, so those of repeated steps must not exist yet."""
 EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree", "os.link", "os.symlink"})
-FILE_TYPES = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO})
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -72,6 +71,8 @@ class FileTracker:
         self.call = -1
         """The index of the latest training call. Files written before the first one are inputs, not outputs."""
         self._opened: set[str] = set()
+        self.first_values = FirstValues(self._store / f"first-values-{rank}")
+        self._prefix_counts: Counter[str] = Counter()
         self.untracked = ""
         """The first renamed directory or new link, which a rollback cannot reproduce."""
         self.stale_read = ""
@@ -88,6 +89,12 @@ class FileTracker:
     def names_other_workdir(self, state: bytes) -> bool:
         """Return whether pickled state has a path in an earlier attempt's working directory, which has moved since."""
         return state.count(os.fsencode(self._suffix[:-1])) > state.count(os.fsencode(self._workdir[:-1]))
+
+    def recall_prefix(self, directory: str, requested: str, chosen: str) -> str:
+        """Return the prefix that a new `ModelCheckpoint` chose in the first attempt that created it."""
+        name = f"{directory}/{requested}".removeprefix(self._workdir)
+        self._prefix_counts[name] += 1
+        return self.first_values.recall(f"prefix {self._prefix_counts[name]} of {name}", chosen)
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
@@ -120,7 +127,7 @@ class FileTracker:
         if flags & os.O_TRUNC:
             self._destroyed.add(path)
             self._stale.pop(path, None)
-        elif not flags & os.O_WRONLY and path in self._stale and self._stale[path] == _stamp(path):
+        elif not flags & os.O_WRONLY and (stamp := self._stale.get(path)) and stamp == _stamp(path):
             self.stale_read = self.stale_read or path.removeprefix(self._workdir)
         is_write = event in ("open", "os.rename") and flags & (os.O_WRONLY | os.O_RDWR)
         if not is_write or threading.current_thread().name not in WRITER_THREADS:
@@ -165,9 +172,8 @@ class FileTracker:
         return tuple(self._versions.values())
 
     def _open_files(self, streams: Iterable[Any]) -> list[tuple[str, Any]]:
-        # A native wrapper such as csv.writer hides its file from the object graph.
-        alive = [each for each in gc.get_objects() if type(each) in FILE_TYPES and is_open(each)]
-        hidden = [each for each in alive if self._resolve(getattr(each, "name", None)) in self._opened]
+        # A library may hide its file from the object graph.
+        hidden = [each for each in OPEN_STREAMS.list_recorded() if self._resolve(each.name) in self._opened]
         writable = [each for each in (*streams, *hidden) if is_open(each) and each.writable()]
         return [(path, each) for each in writable if (path := self._resolve(getattr(each, "name", None)))]
 

@@ -5,6 +5,7 @@ only what differs from the baseline, and refers to the original objects by path.
 graph applies it in place, so aliases, closures and unpicklable objects stay intact.
 """
 
+import contextlib
 import io
 import pickle
 from collections import deque
@@ -50,10 +51,14 @@ class ObjectGraph:
         self.tracked: dict[tuple[str, int], Tracked] = {}
         self._opaque: list[str] = []
         queue = deque(roots.items())
-        while queue:
-            path, item = queue.popleft()
+        late: deque[tuple[str, Any]] = deque()
+        while queue or late:
+            path, item = (queue or late).popleft()
             if not _is_constant(item) and _identity(item) not in self.paths:
-                queue.extend(self._add(self._unique_path(path, item), item, describe(item)))
+                path = self._unique_path(path, item)
+                node = describe(item)
+                queue.extend(self._add(path, item, node))
+                late.extend((f"{path}.{name}", child) for name, child in node.late_links.items())
 
     def _unique_path(self, path: str, item: Any) -> str:
         if isinstance(item, Global):
@@ -76,13 +81,18 @@ class ObjectGraph:
             yield from _list_children(path, item, value)
         yield from ((f"{path}.{name}", child) for name, child in node.links.items())
 
-    def capture(self, exclude: Collection[Hashable] = (), reducer: Reducer = lambda item: NotImplemented) -> Delta:
-        """Serialize the changes since the baseline, except those of objects whose identity is in `exclude`."""
+    def capture(
+        self,
+        exclude: Collection[Hashable] = (),
+        reducer: Reducer = lambda item: NotImplemented,
+        only: Collection[Hashable] | None = None,
+    ) -> Delta:
+        """Serialize the changes since the baseline. `exclude` and `only` select objects by identity."""
         changes = {}
         excluded = []
         unrestorable = [*self._opaque]
         for key, tracked in self.tracked.items():
-            change = _find_change(tracked)
+            change = _find_change(tracked) if only is None or tracked.owner in only else None
             if change is None:
                 continue
             if tracked.owner in exclude:
@@ -91,10 +101,10 @@ class ObjectGraph:
                 unrestorable.append(self._label(key[0], change))
             else:
                 changes[key] = change
-        data = self._dump(changes, reducer)
+        data = self.dump(changes, reducer)
         if data is None:
             unrestorable += self._drop_unpicklable(changes, reducer)
-            data = self._dump(changes, reducer) or b""
+            data = self.dump(changes, reducer) or b""
         return Delta(data, tuple(unrestorable), tuple(excluded))
 
     def _label(self, path: str, change: Any) -> str:
@@ -105,12 +115,13 @@ class ObjectGraph:
     def _drop_unpicklable(self, changes: dict[tuple[str, int], Any], reducer: Reducer) -> Iterator[str]:
         for key, change in list(changes.items()):
             if isinstance(change, dict):
-                for name in [name for name, value in change.items() if self._dump(value, reducer) is None]:
+                for name in [name for name, value in change.items() if self.dump(value, reducer) is None]:
                     yield self._label(key[0], {name: change.pop(name)})
-            elif self._dump(change, reducer) is None:
+            elif self.dump(change, reducer) is None:
                 yield self._label(key[0], changes.pop(key))
 
-    def _dump(self, value: Any, reducer: Reducer) -> bytes | None:
+    def dump(self, value: Any, reducer: Reducer) -> bytes | None:
+        """Pickle a value, with paths for the objects of this graph. Return None if it cannot be pickled."""
         paths = self.paths
         buffer = io.BytesIO()
 
@@ -127,28 +138,37 @@ class ObjectGraph:
             return None
         return buffer.getvalue()
 
-    def prepare(self, data: bytes, *, with_pinned: bool = True) -> Callable[[], None]:
-        """Deserialize a delta without changing anything, and return the function that applies it.
-
-        Raises KeyError if the delta refers to an object that this graph lacks.
-        """
+    def load(self, data: bytes) -> Any:
+        """Unpickle a result of `dump`. Raises KeyError if it refers to an object that this graph lacks."""
         objects = self.objects
 
         class Unpickler(pickle.Unpickler):
             def persistent_load(self, key: str | Reference) -> Any:
                 return objects[key] if isinstance(key, str) else SECRET_REFERENCES.resolve(key)
 
-        changes = [(self.tracked[key].state, change) for key, change in Unpickler(io.BytesIO(data)).load().items()]
+        return Unpickler(io.BytesIO(data)).load()
 
-        def apply() -> None:
-            for state, change in changes:
-                if not with_pinned:
-                    for name in state.pinned:
-                        change.pop(name, None)
-                assert state.write is not None, "only writable state is captured"
-                state.write(change)
+    def list_changes(self, data: bytes) -> list[tuple[Tracked, Any]]:
+        """Deserialize a delta. Raises KeyError if it refers to an object that this graph lacks."""
+        return [(self.tracked[key], change) for key, change in self.load(data).items()]
 
-        return apply
+    def prepare(self, data: bytes, *, with_pinned: bool = True) -> Callable[[], None]:
+        """Deserialize a delta without changing anything, and return the function that applies it."""
+        changes = self.list_changes(data)
+        if not with_pinned:
+            for tracked, change in changes:
+                for name in tracked.state.pinned:
+                    change.pop(name, None)
+        return lambda: _write_changes(changes)
+
+    @contextlib.contextmanager
+    def applying(self, data: bytes) -> Iterator[None]:
+        """Apply a delta within the context, and undo it afterwards."""
+        changes = self.list_changes(data)
+        inverse = [(tracked, _invert_change(tracked.state, change)) for tracked, change in changes]
+        _write_changes(changes)
+        yield
+        _write_changes([(tracked, change) for tracked, change in inverse if change is not None])
 
     def baseline_values(self) -> Iterator[tuple[Any, Any]]:
         """Yield (owner, value) for each atom in the baseline. An array is represented by its digest, as bytes."""
@@ -167,6 +187,22 @@ def array_digest(array: np.ndarray[Any, Any]) -> bytes:
     """Return a digest of an array's shape and content."""
     content = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
     return repr(array.shape).encode() + xxhash.xxh3_64_digest(content.data)
+
+
+def _write_changes(changes: list[tuple[Tracked, Any]]) -> None:
+    for tracked, change in changes:
+        assert tracked.state.write is not None, "only writable state is captured"
+        tracked.state.write(change)
+
+
+def _invert_change(state: State, change: Any) -> Any:
+    """Return the change that leads back to the current state; None for a tensor that has no value yet."""
+    current = state.read()
+    if isinstance(change, dict):
+        return {name: current.get(name, Deleted.ATTRIBUTE) for name in change}
+    if isinstance(change, np.ndarray):
+        return current.copy() if isinstance(current, np.ndarray) else None
+    return current
 
 
 def _identity(item: Any) -> Hashable:

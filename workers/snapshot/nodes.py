@@ -79,6 +79,8 @@ class Node:
     links: Mapping[str, Any] = field(default_factory=dict)
     is_opaque: bool = False
     """The object may have state that cannot even be compared."""
+    late_links: Mapping[str, Any] = field(default_factory=dict)
+    """References that are followed last, so that they do not change the paths in earlier releases' snapshots."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -225,14 +227,29 @@ def _content_states(item: Any) -> Iterator[State]:
 
 
 def _refill(container: Any, values: list[Any]) -> None:
-    container.clear()
+    """Replace a container's content without emptying it first, because a thread of the script may be reading it."""
     if isinstance(container, dict):
-        for key, value in zip(values[::2], values[1::2], strict=True):
-            container[key] = value
+        _refill_dict(container, dict(zip(values[::2], values[1::2], strict=True)))
     elif isinstance(container, set):
         container.update(values)
-    else:
+        container.intersection_update(values)
+    elif isinstance(container, deque):
         container.extend(values)
+        while len(container) > len(values):
+            container.popleft()
+    else:
+        container[:] = values
+
+
+def _refill_dict(container: dict[Any, Any], entries: dict[Any, Any]) -> None:
+    for key, value in entries.items():
+        container[key] = value
+    for key in container.keys() - entries.keys():
+        del container[key]
+    if list(container) != list(entries):  # the script itself has removed keys and inserted them again
+        for key, value in entries.items():
+            del container[key]
+            container[key] = value
 
 
 def _pickled(read: Callable[[], Any], write: Callable[[Any], object]) -> State:
@@ -249,7 +266,7 @@ def _describe_code(item: Any) -> Node | None:
             node = Node((_accessors(item, ("cell_contents",)),))
         case type():
             node = _describe_class(item)
-        case types.ModuleType() if _is_project_module(item):
+        case types.ModuleType() if is_project_module(item):
             state = attributes(vars(item), lambda name: not name.startswith("__"))
             node = Node((state,), {name: Global(vars(item), name) for name in state.read()})
         case types.MethodType() | types.BuiltinFunctionType() | staticmethod() | classmethod() | property():
@@ -265,14 +282,15 @@ def _describe_code(item: Any) -> Node | None:
     return node
 
 
-def _is_project_module(module: types.ModuleType | None) -> bool:
+def is_project_module(module: types.ModuleType | None) -> bool:
+    """Return whether a module is the user's own."""
     if module is None or module.__name__.partition(".")[0] in (*OUTPUT_ONLY, "muster"):
         return False
     return is_project_file(vars(module).get("__file__") or next(iter(vars(module).get("__path__", ())), None))
 
 
 def _describe_class(kind: type) -> Node:
-    if kind.__module__ in sys.modules and not _is_project_module(sys.modules[kind.__module__]):
+    if kind.__module__ in sys.modules and not is_project_module(sys.modules[kind.__module__]):
         return Node()
     state = State(
         lambda: {name: value for name, value in vars(kind).items() if name not in CLASS_METADATA},

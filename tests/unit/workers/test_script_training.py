@@ -75,8 +75,8 @@ class NoState:
     def capture(self):
         return b"", ""
 
-    def prepare(self, data, *, is_own, is_over):
-        return lambda skipped_rngs: None
+    def prepare(self, data, *, is_own, is_over, is_exact):
+        return lambda skipped_rngs: None, ""
 
 
 def enter(mine, batches=5):

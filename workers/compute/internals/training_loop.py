@@ -20,6 +20,7 @@ MODEL_PARTS = (
 )
 CHECKPOINT_PREFIX = "_prefix"
 """The attribute of `ModelCheckpoint` that has the start of its file names."""
+CHECKPOINT_DIRECTORY = "_directory"
 STATELESS_MODULES = (
     "mindspore._c_",
     "mindspore.ops.",

@@ -4,21 +4,18 @@ The loop always starts with the script's own arguments. To resume, it is left af
 at the checkpoint's epoch with the same callback parameters, so callbacks cannot tell the difference.
 """
 
-import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
-import mindspore as ms
-from mindspore import nn
-
-from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals import training_loop
 from workers.compute.script.cells import loss_of
+from workers.compute.script.compilations import Compiler
 from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, seek, skip_batches
-from workers.compute.script.rng import RandomOperators
-from workers.compute.script.state import CallState, changed_rngs, read_rngs
+from workers.compute.script.prefixes import Prefixes
+from workers.compute.script.rng import changed_rngs, read_rngs
+from workers.compute.script.state import CallState
 from workers.numerics.epochs import Place
 from workers.snapshot.calls import Call, Resumption
 
@@ -29,6 +26,10 @@ class Training(Protocol):
     @property
     def wants_state(self) -> bool:
         """Whether the Python state of the next call must be inspected."""
+
+    @property
+    def repeats_first_attempt(self) -> bool:
+        """Whether the script trains as in its first attempt, instead of resuming itself."""
 
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
@@ -57,10 +58,11 @@ class Loop:
     """One run of the training loop. It takes the place of MindSpore's callback manager."""
 
     def __init__(
-        self, training: Training, operators: RandomOperators, arguments: dict[str, Any], is_sink: bool
+        self, training: Training, compiler: Compiler, prefixes: Prefixes, arguments: dict[str, Any], is_sink: bool
     ) -> None:
         self._training = training
-        self._operators = operators
+        self._compiler = compiler
+        self._prefixes = prefixes
         self._arguments = arguments
         self._is_sink = is_sink
         self._model = arguments["self"]
@@ -94,6 +96,7 @@ class Loop:
             if resumption is not None:
                 self._resume(process, resumption)
         finally:
+            self._compiler.log = None
             training_loop.restore_iterator(self._model)
             self._batches = ()  # stops the pipeline's workers, as the end of MindSpore's loop would
             if self._context is not None and not self._has_left:
@@ -123,7 +126,6 @@ class Loop:
         self._place = place
         self._steps = resumption.steps
         is_epoch_over = self._fast_forward(resumption)
-        modes = _read_modes(training_loop.get_train_network(self._model))
         step_number = self._params.cur_step_num + resumption.steps
         # A generator that the pipeline draws from is ahead by the prefetched batches, and skipping has restored it.
         is_prefetching = resumption.rereads and not place.is_over
@@ -131,8 +133,6 @@ class Loop:
         resumption.restore(skipped_rngs)
         if not resumption.is_exact:
             self._params.cur_step_num = step_number
-        else:  # also for an unfinished call, which may have no step left
-            self._compile_skipped_steps(modes)
         if place.is_over:
             self._leave()
             if resumption.has_state:
@@ -142,17 +142,6 @@ class Loop:
         self._is_inside_epoch = resumption.has_state
         training_loop.intercept_iterator(self._model, self._share_iterator)
         process(**self._arguments | {"list_callback": self, "initial_epoch": place.epoch})
-
-    def _compile_skipped_steps(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
-        """Compile the graph as the skipped steps did: later calls reuse it, with the constants that it has now."""
-        network = training_loop.get_train_network(self._model)
-        batch = self._params.train_dataset_element
-        if is_graph_mode() and batch is not None:
-            restored_modes = _read_modes(network)
-            _write_modes(initial_modes)
-            with _disable_parameter_broadcast():
-                network.compile(*batch)
-            _write_modes(restored_modes)
 
     def _fast_forward(self, resumption: Resumption) -> bool:
         """Move the iterator to the checkpoint; return whether it is already past the end of that epoch."""
@@ -175,10 +164,15 @@ class Loop:
         callbacks = training_loop.list_callbacks(self._manager)
         roots = {f"{type(item).__name__}[{index}]": item for index, item in enumerate(callbacks)}
         roots |= {"model": self._model, "run_context": self._context, "validation": self._arguments["valid_infos"]}
-        return CallState(roots, self._pipeline, self._operators, checkpointed)
+        return CallState(roots, self._pipeline, self._compiler, checkpointed)
+
+    def _restore_prefixes(self) -> None:
+        if self._training.repeats_first_attempt:
+            self._prefixes.restore()
 
     def _leave(self) -> None:
         self._has_left = True
+        self._compiler.log = None
         self._training.leave(is_complete=True)
 
     def on_train_begin(self, context: Any) -> None:
@@ -191,10 +185,11 @@ class Loop:
         self._context = context
         self._rngs = read_rngs()
         self._last_step_number = self._params.cur_step_num
-        self._operators.reset()
+        self._compiler.operators.reset()
         cells = training_loop.list_trained_cells(self._model)
         call = Call(cells, self._epochs, self._place, self._inspect_state, self._is_sink, read_shard(self._data))
         resumption = self._training.enter(call)
+        self._restore_prefixes()
         if resumption is not None:
             raise _Reenter(resumption)
 
@@ -206,6 +201,7 @@ class Loop:
     def on_train_step_begin(self, context: Any) -> None:
         """See Callback."""
         self._manager.on_train_step_begin(self._context)
+        self._restore_prefixes()  # a callback may have created a ModelCheckpoint
         self._training.begin_step()
 
     def on_train_step_end(self, context: Any) -> None:
@@ -230,32 +226,13 @@ class Loop:
         self._manager.on_train_end(self._context)
 
 
-@contextlib.contextmanager
-def _disable_parameter_broadcast() -> Iterator[None]:
-    """Keep a compilation from replacing a rank's restored state, such as batch statistics, with that of rank 0."""
-    is_enabled = ms.get_auto_parallel_context("parameter_broadcast")
-    if is_enabled:
-        ms.set_auto_parallel_context(parameter_broadcast=False)
-    try:
-        yield
-    finally:
-        if is_enabled:
-            ms.set_auto_parallel_context(parameter_broadcast=True)
-
-
-def _read_modes(network: nn.Cell) -> list[tuple[nn.Cell, bool]]:
-    return [(cell, cell.training) for _, cell in network.cells_and_names()]
-
-
-def _write_modes(modes: list[tuple[nn.Cell, bool]]) -> None:
-    for cell, is_training in modes:
-        cell.add_flags(training=is_training)
-
-
-def watch(training: Training) -> None:
-    """Intercept every training call from now on."""
-    operators = RandomOperators()
-    operators.install()
+def watch(training: Training, recall_prefix: Callable[[str, str, str], str]) -> None:
+    """Intercept every training call from now on. For `recall_prefix`, see FileTracker."""
+    compiler = Compiler()
+    prefixes = Prefixes(recall_prefix)
+    if training.wants_state:
+        compiler.install()
+        prefixes.install()
     running: list[Loop] = []
 
     def intercept(process: Callable[..., None], *, is_sink: bool) -> Callable[..., None]:
@@ -266,7 +243,7 @@ def watch(training: Training) -> None:
                 return
             bound = inspect.signature(process).bind(*args, **kwargs)
             bound.apply_defaults()
-            running.append(Loop(training, operators, dict(bound.arguments), is_sink))
+            running.append(Loop(training, compiler, prefixes, dict(bound.arguments), is_sink))
             try:
                 running[0].run(process)
             finally:

@@ -1,9 +1,11 @@
 """Rules for saving MindSpore cells, tensors, models and datasets in the snapshot from which a script resumes."""
 
+import inspect
 import pickle
 import random
 from collections.abc import Collection
 from dataclasses import replace
+from types import FunctionType, MethodType
 from typing import Any
 
 import mindspore as ms
@@ -12,7 +14,6 @@ from mindspore import dataset as ds
 from mindspore import nn, ops
 from mindspore.train import Model, ModelCheckpoint
 
-from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
 from workers.compute.internals.training_loop import (
     CHECKPOINT_PREFIX,
@@ -25,6 +26,7 @@ from workers.snapshot import nodes
 from workers.snapshot.nodes import Node, State, attributes
 
 GLOBAL_RNGS: dict[str, Any] = {"numpy.random": np.random.mtrand._rand, "random": vars(random)["_inst"]}
+PRECISION_FLAGS = ("fp16", "fp32", "bf16")
 DATASET_PARTS = (
     "children",
     "source",
@@ -52,13 +54,34 @@ def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
     is_global_rng = any(item is rng for rng in GLOBAL_RNGS.values())
     is_stateless = isinstance(item, ops.Primitive) or str(type(item).__module__).startswith(STATELESS_MODULES)
     if is_global_rng or is_stateless:
-        return Node()
+        return Node(late_links=_list_registered_functions(item))
+    if isinstance(item, FunctionType) and str(item.__globals__.get("__name__")).startswith("mindspore.ops.composite"):
+        return replace(nodes.describe(item), late_links=_list_differentiated(item))
     if isinstance(item, Model):
         own = attributes(vars(item), lambda name: not name.startswith("_"))
         return Node((own,), {name.lstrip("_"): vars(item).get(name) for name in MODEL_PARTS})
     if isinstance(item, ds.Dataset):
         return Node((State(attributes(vars(item), DATASET_PARTS.__contains__).read),))
     return _describe_callback_state(item)
+
+
+def describe_references(item: Any) -> Node:
+    """Return a node with the references of `describe`, without reading arrays and tensors."""
+    is_array = isinstance(item, np.ndarray) and not item.dtype.hasobject
+    return Node() if is_array or isinstance(item, ms.Tensor | ms.Generator) else describe(item)
+
+
+def _list_registered_functions(item: Any) -> dict[str, Any]:
+    """Return the Python functions behind a `MultitypeFuncGraph` or `constexpr`."""
+    if isinstance(item, ops.MultitypeFuncGraph):
+        return {f"entries[{index}]": function for index, (_, function) in enumerate(item.entries)}
+    return {"fn": vars(item).get("fn")} if isinstance(item, ops.Primitive) else {}
+
+
+def _list_differentiated(function: FunctionType) -> dict[str, Any]:
+    """Return the cell or function inside a result of `ms.grad` or a similar transformation."""
+    variables = inspect.getclosurevars(function).nonlocals
+    return {name: item for name, item in variables.items() if isinstance(item, nn.Cell | FunctionType | MethodType)}
 
 
 def _describe_callback_state(item: Any) -> Node:
@@ -88,15 +111,15 @@ def _describe_cell(cell: nn.Cell) -> Node:
     namespace = vars(cell)
     internal = list_state_attributes()
     own = attributes(namespace, lambda name: name not in internal and not name.startswith("__"))
-    if is_graph_mode() or hasattr(cell.construct, "__wrapped__"):
-        own = State(own.read)  # compiled as constants: a restarted script would compile other values
+    precision = State(attributes(namespace, PRECISION_FLAGS.__contains__).read)  # `to_float` also sets native state
 
     def read_contents() -> dict[str, Any]:
         return {name: value for part in CONTENTS for name, value in (namespace.get(part) or {}).items()}
 
     if isinstance(cell, nn.Dropout) and (cell.p == 0 or cell.keep_prob == 1):
         return Node((State(lambda: [cell.p, cell.keep_prob]),))  # its random operator never runs
-    return Node((own, State(read_contents)), {"__class__": type(cell)} | {n: namespace.get(n) for n in HOOKS})
+    links = {"__class__": type(cell)} | {name: namespace.get(name) for name in HOOKS}
+    return Node((own, State(read_contents), precision), links)
 
 
 def reduce(item: Any) -> Any:

@@ -1,25 +1,49 @@
-"""Detection of a script's seeded random operators, whose RNG state is inside the kernel and prevents an exact resume.
+"""The state of a script's global random number generators, and detection of its seeded random operators.
 
-Such an operator is a primitive with a nonzero seed attribute. An unseeded one gives other numbers in every run, so
-resuming loses nothing.
+Such an operator is a primitive with a nonzero seed attribute. Its state is inside the kernel, and prevents an exact
+resume. An unseeded one gives other numbers in every run, so resuming loses nothing.
 """
 
+import contextlib
 import functools
 import inspect
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from mindspore import ops
 
+from workers.compute.script.objects import GLOBAL_RNGS
+from workers.snapshot import nodes
+
 SEED_ATTRIBUTES = frozenset({"seed", "seed0", "seed1", "seed2", "Seed0", "Seed1"})
 
 
+def read_rngs() -> dict[str, bytes]:
+    """Return the states of the global random number generators."""
+    return {name: nodes.describe(rng).states[0].read() for name, rng in GLOBAL_RNGS.items()}
+
+
+def changed_rngs(before: dict[str, bytes]) -> set[str]:
+    """Return the names of the global generators that were used since `before` was read."""
+    return {name for name, state in read_rngs().items() if state != before[name]}
+
+
+def write_rngs(states: Mapping[str, bytes], skipped: Collection[str]) -> None:
+    """Set the global generators, except the named ones."""
+    for name, state in states.items():
+        write = nodes.describe(GLOBAL_RNGS[name]).states[0].write
+        if write is not None and name not in skipped:
+            write(state)
+
+
 class RandomOperators:
-    """Records the random primitives that are created (by graph compilation) or called (in PyNative mode)."""
+    """Records the random primitives that are called in PyNative mode, or are part of a graph that runs."""
 
     def __init__(self) -> None:
         self._latest: Any = None
         self._seeded = ""
+        self.compiled: dict[str, str] = {}
+        """The name of a seeded operator in each graph that has one, by the graph's cache key."""
         self._kinds = {kind for kind in _subclasses(ops.Primitive) if _takes_seed(kind)}
 
     def install(self) -> None:
@@ -39,6 +63,22 @@ class RandomOperators:
             return original(primitive, *args, **kwargs)
 
         setattr(kind, name, recorded)
+
+    @contextlib.contextmanager
+    def recording_graph(self, key: str) -> Iterator[None]:
+        """Attribute the operators that the enclosed compilation creates to its graph."""
+        earlier = self.find_seeded()
+        self.reset()
+        try:
+            yield
+        finally:
+            if name := self.find_seeded():
+                self.compiled[key] = name
+            self._seeded = earlier or name
+
+    def record_use(self, key: str) -> None:
+        """Record the operators of a graph, which may have been compiled before the last `reset`."""
+        self._seeded = self._seeded or self.compiled.get(key, "")
 
     def reset(self) -> None:
         """Forget the operators used so far: a restarted script runs the code outside training calls again."""

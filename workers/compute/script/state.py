@@ -4,12 +4,11 @@ It covers callbacks, cells, the objects that their code refers to, and the globa
 """
 
 import functools
-import io
 import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import PurePath
 from types import FunctionType
 from typing import Any
@@ -23,12 +22,29 @@ from mindspore.train import Model
 
 from workers.common.messages.compact import compact
 from workers.compute.device.runtime import is_graph_mode
-from workers.compute.internals.training_loop import get_operator_seeds, is_model_training, set_model_training
-from workers.compute.script.objects import GLOBAL_RNGS, describe, reduce
+from workers.compute.internals.training_loop import (
+    get_operator_seeds,
+    get_train_network,
+    is_model_training,
+    set_model_training,
+)
+from workers.compute.script.compilations import (
+    VARIABLES,
+    Compilation,
+    CompilationLog,
+    Compiler,
+    disable_parameter_broadcast,
+    read_modes,
+    write_modes,
+)
+from workers.compute.script.constants import trace_compiled
+from workers.compute.script.objects import GLOBAL_RNGS, describe
 from workers.compute.script.pipeline import Pipeline
-from workers.compute.script.rng import RandomOperators
+from workers.compute.script.rng import changed_rngs, read_rngs, write_rngs
 from workers.snapshot import nodes
+from workers.snapshot.calls import Restore
 from workers.snapshot.graph import ObjectGraph
+from workers.snapshot.streams import list_written_by
 
 
 class Saved(msgspec.Struct, frozen=True):
@@ -38,26 +54,21 @@ class Saved(msgspec.Struct, frozen=True):
     rngs: dict[str, bytes]
     modes: dict[str, bool]
     """Whether each cell and model is in training mode, by path."""
-
-
-def read_rngs() -> dict[str, bytes]:
-    """Return the states of the global random number generators."""
-    return {name: nodes.describe(rng).states[0].read() for name, rng in GLOBAL_RNGS.items()}
-
-
-def changed_rngs(before: dict[str, bytes]) -> set[str]:
-    """Return the names of the global generators that were used since `before` was read."""
-    return {name for name, state in read_rngs().items() if state != before[name]}
+    phases: dict[str, str] = {}
+    compilations: list[Compilation] | None = None
+    """Release 0.5.0 and earlier did not record them."""
 
 
 class CallState:
     """A baseline taken after `on_train_begin`, and snapshots relative to it."""
 
     def __init__(
-        self, roots: dict[str, Any], pipeline: Pipeline, operators: RandomOperators, checkpointed: Collection[int]
+        self, roots: dict[str, Any], pipeline: Pipeline, compiler: Compiler, checkpointed: Collection[int]
     ) -> None:
         self._pipeline = pipeline
-        self._operators = operators
+        self._model = roots["model"]
+        self._context = roots["run_context"]
+        self._operators = compiler.operators
         self._rngs = read_rngs()
         roots = roots | {"default_generator": default_generator, "op_seeds": get_operator_seeds()}
         inspect = functools.partial(describe, checkpointed=checkpointed)
@@ -66,6 +77,8 @@ class CallState:
         if "train_dataset" in names:  # a callback takes the dataset from its RunContext
             self._graph = ObjectGraph(roots | {"dataset": pipeline.data}, inspect)
         self._shares_rngs = "random" in names and "random" in _names_in_code(pipeline.graph)
+        self._log = CompilationLog(self._graph, pipeline.graph.paths, compiler.cache)
+        compiler.log = self._log
         self._seeds = _read_seeds()
         self.is_seekable = pipeline.is_seekable
         self.inputs = self._digest_inputs()
@@ -88,19 +101,22 @@ class CallState:
         """Return the open files that the call can write to."""
         handlers = [reference() for reference in vars(logging)["_handlerList"]]
         found = [*self._graph.objects.values(), *(getattr(handler, "stream", None) for handler in handlers)]
-        return [item for item in found if isinstance(item, io.IOBase)]
+        return [stream for item in found for stream in list_written_by(item)]
 
     def capture(self) -> tuple[bytes, str]:
         """Return the serialized state, and why it is incomplete ("" if it is complete)."""
         for thread in threading.enumerate():
             if thread.name == "asyn_save_ckpt":  # the file belongs to the steps before this snapshot
                 thread.join()
-        delta = self._graph.capture(self._pipeline.graph.paths, reduce)
+        delta = self._graph.capture(self._pipeline.graph.paths, self._log.tensors.reduce)
         shared = list(delta.excluded)
         if self._shares_rngs:
             shared += sorted(changed_rngs(self._rngs))
         problems = [compact("heard_resume_unrestorable", path) for path in delta.unrestorable]
         problems += [compact("heard_resume_shared_with_dataset", path) for path in shared]
+        problems += [compact("heard_resume_constant_tensor", path) for path in self._log.tensors.list_changed()]
+        if self._log.problem:
+            problems.append(self._log.problem)
         if self._seeds != _read_seeds():
             problems.append(compact("heard_resume_unrestorable", "mindspore.set_seed"))
         if name := self._operators.find_seeded(self._graph.objects.values()):
@@ -112,35 +128,64 @@ class CallState:
             for path, item in self._graph.objects.items()
             if isinstance(item, nn.Cell | Model)
         }
-        return msgspec.msgpack.encode(Saved(delta.data, read_rngs(), modes)), next(iter(problems), "")
+        phases = {path: phase for path, (_, phase) in read_modes(self._graph).items()}
+        saved = Saved(delta.data, read_rngs(), modes, phases, self._log.entries)
+        return msgspec.msgpack.encode(saved), next(iter(problems), "")
 
-    def prepare(self, data: bytes, *, is_own: bool, is_over: bool) -> Callable[[Collection[str]], None]:
-        """Deserialize a state, and return a function that applies it except for the named global generators.
+    def prepare(self, data: bytes, *, is_own: bool, is_over: bool, is_exact: bool) -> tuple[Restore, str]:
+        """Deserialize a state. Return the function that applies it, and why the result may be wrong.
 
-        `is_own`: whether this rank saved it. `is_over`: whether the call had made its last step.
+        `is_own`: whether this rank saved it. `is_over`: whether the call had made its last step. `is_exact`: whether
+        the ranks and the batches are the same, so that the call needs the same graphs.
         """
         saved = msgspec.msgpack.decode(data, type=Saved)
         apply_delta = self._graph.prepare(saved.delta, with_pinned=is_own)
+        is_logged = saved.compilations is not None
+        compilations = (saved.compilations or []) if is_exact else []
+        self._log.validate(compilations)
 
         def apply(skipped_rngs: Collection[str]) -> None:
+            self._log.repeat(compilations, skipped_rngs)
             apply_delta()
-            # A training graph keeps the mode in which it was first compiled, and it is about to be compiled again.
-            if is_over or not is_graph_mode():
-                self._set_modes(saved.modes)
-            for name, state in saved.rngs.items():
-                write = nodes.describe(GLOBAL_RNGS[name]).states[0].write
-                if write is not None and is_own and name not in skipped_rngs:
-                    write(state)
+            if is_exact and not is_logged:
+                self._compile_last_batch()
+            # Without the log, the next step may compile a training graph, which needs the modes of the first step.
+            has_graphs = is_exact and is_logged
+            if has_graphs or is_over or not is_graph_mode():
+                self._set_modes(saved)
+            if is_own:
+                write_rngs(saved.rngs, skipped_rngs)
 
-        return apply
+        return apply, "" if is_logged else self._check_unlogged_graphs(saved)
 
-    def _set_modes(self, modes: dict[str, bool]) -> None:
-        for path, is_training in modes.items():
+    def _check_unlogged_graphs(self, saved: Saved) -> str:
+        """Return why the graphs behind an earlier release's snapshot may differ from those compiled now, or ""."""
+        if name := next(iter(self._operators.compiled.values()), ""):
+            return compact("heard_resume_random_operator", name)
+        readable = trace_compiled(self._graph)
+        names = _names_in_code(readable)
+        for tracked, change in self._graph.list_changes(saved.delta):
+            path = self._graph.paths[tracked.owner]
+            is_constant = tracked.owner in readable.paths and not isinstance(self._graph.objects[path], VARIABLES)
+            is_named = not isinstance(change, dict) or not names.isdisjoint(change)
+            if is_constant and is_named:
+                return compact("heard_resume_unlogged_constant", path)
+        return ""
+
+    def _compile_last_batch(self) -> None:
+        """Compile the training graph now: later calls reuse it, even if the script changes its constants."""
+        batch = self._context.original_args().train_dataset_element
+        if is_graph_mode() and batch is not None:
+            with disable_parameter_broadcast():
+                get_train_network(self._model).compile(*batch)
+
+    def _set_modes(self, saved: Saved) -> None:
+        for path, is_training in saved.modes.items():
             item = self._graph.objects.get(path)
             if isinstance(item, Model):
                 set_model_training(item, is_training)
-            elif isinstance(item, nn.Cell) and item.training != is_training:
-                item.add_flags(training=is_training)
+            elif isinstance(item, nn.Cell):
+                write_modes(self._graph, {path: (is_training, saved.phases.get(path, item.phase))})
 
 
 def _read_seeds() -> tuple[int | None, int]:

@@ -3,6 +3,7 @@
 import collections
 import csv
 import glob
+import io
 import logging
 import os
 import random
@@ -17,6 +18,7 @@ import numpy as np
 from kit import Points, arrays, build, data, digest, on, point, report
 from mindspore import nn, ops, train
 from mindspore.communication import get_group_size, get_rank, init
+from tuples import hold_unfinished_tuples
 
 best = float("inf")
 
@@ -284,6 +286,24 @@ def compiled_constant():
     simple(layer, callbacks=[on(step_end=lambda _: setattr(layer, "factor", 0.5))])
 
 
+def assigned_constant(is_new=False):
+    """The graph shares the memory of a tensor, which is modified before or only after the first checkpoints."""
+    layer = Scale()
+    layer.factor = ms.Tensor([0.5] * 5)
+
+    def update(params):
+        if is_new and params.cur_step_num == 1:
+            layer.factor = ms.Tensor([0.7] * 5)
+        if params.cur_step_num == (6 if is_new else 2):
+            ops.assign(layer.factor, layer.factor * 0.5)
+
+    simple(layer, callbacks=[on(step_begin=update)])
+
+
+def new_assigned_constant():
+    assigned_constant(is_new=True)
+
+
 def cached_graph():
     """The second call reuses the first one's graph, so the new factor has no effect. A file is never closed."""
     global notes
@@ -293,6 +313,134 @@ def cached_graph():
         model.train(1, data(), [on(epoch_end=lambda _: model.eval(data(5))), Points(call)])
         layer.factor = 0.5
         print(call, file=notes)
+    report(net, optimizer)
+
+
+class Settings:
+    scale = 1.0
+
+
+offset = 0.0
+gain = 1.0
+amplify = ops.MultitypeFuncGraph("amplify")
+
+
+@amplify.register("Tensor")
+def amplify_tensor(x):
+    return x * gain
+
+
+class Configured(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.settings, self.factor, self.table = Settings(), 1.0, np.zeros(5, np.float32)
+
+    def construct(self, x):
+        x = amplify(x) * self.settings.scale * self.factor + offset + ms.Tensor(self.table)
+        return x + ms.Tensor(np.random.rand(5), ms.float32) if self.training else x
+
+    def advance(self, _):
+        global offset, gain
+        offset += 0.1
+        gain *= 0.95
+        self.settings.scale *= 0.9
+        self.factor *= 1.1
+        self.table += 0.1
+
+
+def changing_constants():
+    """The graphs of the full batch, the short batch and the evaluation each keep other values, also in a second call."""
+    layer, norm, seen = Configured(), nn.BatchNorm1d(5), []
+    net, optimizer, model = build(layer, norm)
+    rows = ds.NumpySlicesDataset(arrays(count=19), ["x", "y"], shuffle=False).batch(8)
+    hooks = on(
+        step_begin=layer.advance,
+        step_end=lambda _: norm.set_train(False),
+        epoch_end=lambda _: seen.append(model.eval(data(5))),
+    )
+    for call in range(2):
+        model.train(2 - call, rows, [hooks, Points(call)])
+    report(net, optimizer, seen=seen)
+
+
+@ms.jit
+def shift(pair, power):
+    return pair[0] + offset * pair[1] ** power
+
+
+class Shifted(Configured):
+    @ms.jit
+    def rescale(self, x):
+        return x * self.settings.scale * self.factor
+
+    def construct(self, x):
+        return shift((self.rescale(x), x), 2)
+
+
+def pynative_constants():
+    """A compiled function and method run with gradients in training, and without them in a callback."""
+    layer, seen = Shifted(), []
+    net, optimizer, model = build(layer)
+    preview = on(epoch_end=lambda _: seen.append(digest([layer.rescale(ops.ones((8, 5)))])))
+    model.train(2, data(), [on(step_begin=layer.advance, step_end=layer.advance), preview, Points()])
+    report(net, optimizer, seen=seen)
+
+
+def gradient_function(is_kept=True):
+    """A callback reaches a cell's graph only through the result of ms.grad."""
+    layer, seen = Scale(), []
+    kept = ms.grad(layer)
+
+    def probe(params):
+        layer.factor = params.cur_step_num / 8
+        seen.append(digest([(kept if is_kept else ms.grad(layer, (0,)))(ms.Tensor([1.0]))]))
+
+    net, optimizer, model = build()
+    model.train(2, data(), [on(step_end=probe), Points()])
+    report(net, optimizer, seen=seen)
+
+
+def new_gradient_function():
+    gradient_function(is_kept=False)
+
+
+def pynative_traced():
+    """The function is only referenced: the tracer fails under runpy, whose frames have no source."""
+    double = ms.jit(lambda x: x * 2, capture_mode="trace")
+    simple(callbacks=[on(step_end=lambda _: double)])
+
+
+def warmed_noise():
+    """A warm-up step compiles the noise. Each callback's checkpoints are rotated, and one is loaded by name."""
+    net, optimizer, model = build(Jitter())
+    model.train_network.set_train()(*next(data().create_tuple_iterator(num_epochs=1)))
+    for call in range(2):  # the second prefix is net_1
+        saver = train.ModelCheckpoint("net", "out", train.CheckpointConfig(1, keep_checkpoint_max=2))
+        model.train(1, data(), [saver, Points(call)])
+    ms.load_checkpoint("out/net_1-1_3.ckpt", net)
+    report(net, optimizer, updates=int(optimizer.global_step.asnumpy()[0]) - 1)
+
+
+class CompiledJitter(nn.Cell):
+    @ms.jit
+    def construct(self, x):
+        return x + ops.standard_normal(x.shape)
+
+
+def pynative_warmed_noise():
+    jitter = CompiledJitter()
+    jitter(ops.ones(1))
+    perturb = on(step_end=lambda params: set_rate(params.optimizer, abs(float(jitter(ops.ones(1)))) / 50))
+    simple(callbacks=[perturb])
+
+
+def pynative_own_checkpoints():
+    """The script continues from its last file, and numbers its epochs from 1 again."""
+    net, optimizer, model = build()
+    saver = train.ModelCheckpoint("net", "out", train.CheckpointConfig(3))
+    if os.path.exists("out/net-1_3.ckpt"):
+        ms.load_checkpoint("out/net-1_3.ckpt", net)
+    model.train(2, data(), [saver, Points()])
     report(net, optimizer)
 
 
@@ -327,6 +475,21 @@ def buffered_csv():
             model.train(1, data(), [on(step_end=lambda params: writer.writerow([params.net_outputs])), Points(call)])
             writer.writerow(["call", call])
     report(net, optimizer)
+
+
+def pynative_busy_thread():
+    """A thread builds tuples during checkpoints, the restore and the exit. No file is ever closed."""
+    global writer
+    writer = csv.writer(io.TextIOWrapper(open("wrapped.csv", "wb")))
+    csv.hidden = open("hidden.txt", "w")  # only a library refers to it
+
+    def write(text):
+        writer.writerow([text])
+        print(text, file=csv.hidden)
+
+    hold_unfinished_tuples(lambda error: os.write(1, b"BROKEN THREAD\n"))
+    simple(callbacks=[on(step_end=lambda params: write(params.cur_step_num))])
+    write("end")
 
 
 def timestamped_output():

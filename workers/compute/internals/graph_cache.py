@@ -1,0 +1,155 @@
+"""Interception of the lookups in MindSpore's cache of compiled graphs, and compilation without a run."""
+
+import contextlib
+import functools
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from types import FunctionType
+from typing import Any, Protocol
+
+import mindspore as ms
+from mindspore import _c_expression, nn
+
+from workers.compute.internals.cells import list_state_attributes
+from workers.compute.internals.compiler import COMPILERS
+
+TRACING_MODULES = ("jit_trace", "pijit_context")
+"""The modules of the capture modes "trace" and "bytecode", which compile a function while they run it."""
+_api: Any = sys.modules[ms.jit.__module__]  # its name differs between versions
+
+
+@dataclass(frozen=True, slots=True)
+class Lookup:
+    """A call that needs a graph: of a cell in graph mode, or of a function or method under `ms.jit`."""
+
+    owner: Any
+    """The cell, or the object of a method."""
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    function: Any = None
+    """The function inside `ms.jit`."""
+    decorated_at: int = 0
+    """Distinguishes two applications of `ms.jit` to one function."""
+    records_gradients: bool = False
+
+
+class Observer(Protocol):
+    """Receives the lookups of the main thread."""
+
+    def observe_compilation(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a missing graph is compiled."""
+
+    def observe_use(self, key: str) -> None:
+        """Note that a graph is about to run."""
+
+
+class _Compiled(BaseException):
+    """Leaves a call after its graph has been compiled, and before it runs."""
+
+
+class GraphCache:
+    """The hooks around MindSpore's compilers."""
+
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+        self._lookups: list[Lookup] = []
+        self._skips_run = False
+
+    def install(self) -> None:
+        """Observe all lookups from now on."""
+        list_state_attributes()  # it reads the bytecode of the original `Cell.compile` once
+        nn.Cell.compile = self._wrap_lookup(nn.Cell.compile, _describe_cell_call)
+        _api._JitExecutor.compile = self._wrap_lookup(_api._JitExecutor.compile, _describe_jit_call)
+        for compiler in (getattr(_c_expression, name) for name in COMPILERS if hasattr(_c_expression, name)):
+            compiler.compile = self._wrap_compiler(compiler.compile)
+
+    def _wrap_lookup(self, look_up: Callable[..., Any], describe: Callable[..., Lookup]) -> Callable[..., Any]:
+        @functools.wraps(look_up)
+        def observed(subject: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if not _is_main_thread():
+                return look_up(subject, *args, **kwargs)
+            self._lookups.append(describe(subject, args, kwargs))
+            try:
+                key = look_up(subject, *args, **kwargs)
+            finally:
+                self._lookups.pop()
+            self._observer.observe_use(key or subject.current_phase)
+            if self._skips_run and not self._lookups:
+                raise _Compiled
+            return key
+
+        return observed
+
+    def _wrap_compiler(self, compile_graph: Callable[..., Any]) -> Callable[..., Any]:
+        def observed(compiler: Any, source: Any, inputs: Any, keywords: Any, key: str, *options: Any) -> Any:
+            context: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+            if _is_main_thread() and len(self._lookups) == 1:  # a nested compilation is part of the outer one
+                context = self._observer.observe_compilation(_keep_mutable(self._lookups[0], inputs), key)
+            with context:
+                return compile_graph(compiler, source, inputs, keywords, key, *options)
+
+        return observed
+
+    @contextlib.contextmanager
+    def skipping_run(self, *, records_gradients: bool) -> Iterator[None]:
+        """End the enclosed call once its graph is in the cache."""
+        executor = _api._pynative_executor
+        earlier_flag = executor.grad_flag()
+        executor.set_grad_flag(records_gradients)
+        self._skips_run = True
+        try:
+            with contextlib.suppress(_Compiled):
+                yield
+        finally:
+            self._skips_run = False
+            executor.set_grad_flag(earlier_flag)
+
+
+def _is_main_thread() -> bool:
+    return threading.get_ident() == threading.main_thread().ident
+
+
+def _describe_cell_call(cell: nn.Cell, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Lookup:
+    return Lookup(cell, args, kwargs)
+
+
+def _describe_jit_call(executor: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Lookup:
+    records_gradients = _api._pynative_executor.requires_grad()
+    return Lookup(executor.obj, args[1:], kwargs, executor.fn, executor._create_time, records_gradients)
+
+
+def _keep_mutable(lookup: Lookup, inputs: Iterable[Any]) -> Lookup:
+    """Mark the containers that MindSpore has made mutable because their tensors have gradients."""
+    if not lookup.records_gradients:
+        return lookup
+    args = (
+        ms.mutable(given) if type(given) in (tuple, list, dict) and hasattr(compiled, "__ms_mutable__") else given
+        for given, compiled in zip(lookup.args, inputs, strict=False)
+    )
+    return replace(lookup, args=tuple(args))
+
+
+def find_jit_wrapper(lookup: Lookup, objects: Iterable[Any]) -> Any:
+    """Return the decorated function that repeats a lookup, from `objects` or from its class or module; else None."""
+    function = lookup.function
+    if getattr(function, "amp_strategy", None) is not None:  # it comes from the cells that enclose the first call
+        return None
+    namespaces = [function.__globals__, *map(vars, type(lookup.owner).__mro__)]
+    for item in (*(namespace.get(function.__name__) for namespace in namespaces), *objects):
+        is_wrapper = type(item) is FunctionType and vars(item).get("__wrapped__") is function
+        if is_wrapper and inspect.getclosurevars(item).nonlocals.get("hash_obj") == lookup.decorated_at:
+            return item
+    return None
+
+
+def is_jit_wrapper(item: Any) -> bool:
+    """Return whether this is a result of `ms.jit`."""
+    return type(item) is FunctionType and "__wrapped_by_jit__" in vars(item)
+
+
+def is_traced(item: Any) -> bool:
+    """Return whether this is a result of `ms.jit` whose compilations cannot be observed."""
+    return is_jit_wrapper(item) and item.__globals__["__name__"].endswith(TRACING_MODULES)
