@@ -1,7 +1,6 @@
 """The `finetune` command, the text form of its preview, and the parts that `pretrain` shares."""
 
 import json
-import os
 import reprlib
 from collections.abc import Callable, Iterator, Sequence
 from inspect import Parameter, signature
@@ -15,6 +14,7 @@ from api.cli.jobs import report_submission
 from api.cli.render import sanitize
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, fail, out
+from api.cli.text_flags import read_system, read_template
 from api.cli.upload_bar import upload_bar
 from api.client import locate_models, locate_teacher
 from api.finetune_options import (
@@ -25,9 +25,7 @@ from api.finetune_options import (
     list_foreign_fields,
 )
 from api.installation import IS_FULL
-from workers.common.jobfolder.jobfile import decode_text
 from workers.recipes.finetune.options import Option
-from workers.recipes.finetune.settings import SYSTEM_FILE
 
 Json = dict[str, Any]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")]
@@ -111,7 +109,7 @@ def finetune(
     options = collect_options(options, team=team, priority=priority, max_runtime=max_runtime, overrides=overrides)
     options |= {**locate_models(model, options.get("adapter")), **locate_teacher(options), "data": data}
     if "template" in options:
-        options["template"] = _read_template(options["template"])
+        options["template"] = read_template(options["template"])
     if "system" in options:
         options["system"] = read_system(options["system"])
     if dry_run:
@@ -139,32 +137,6 @@ def collect_options(declared: Json, **others: Any) -> Json:
 def suggest_export(job: str) -> None:
     """Print the command that downloads a finished job's model."""
     err.print(f"export the model with: muster export {job} my-model --format hf", soft_wrap=True)
-
-
-def _read_template(template: str) -> str:
-    """Return the contents of a template file. A built-in name or Jinja source is returned unchanged."""
-    is_source = "{{" in template or "{%" in template
-    if is_source or not template.endswith((".jinja", ".jinja2", ".j2")):
-        return template
-    return _read_text("--template", template, "a Jinja chat template")
-
-
-def read_system(system: str | None) -> str | None:
-    """Return the value of --system or, as ms-swift does, the text of the file that it names."""
-    is_file = system and system.endswith(".txt") and (SYSTEM_FILE.fullmatch(system) or os.path.isfile(system))
-    if not is_file:
-        return system
-    return _read_text("--system", str(system), "the system message").replace("\r\n", "\n").strip()
-
-
-def _read_text(flag: str, file: str, content: str) -> str:
-    try:
-        text = decode_text(Path(file).read_bytes())
-    except ValueError as error:
-        raise ValueError(f"{flag} {file}: the file {error}") from error
-    if not text.strip():
-        raise ValueError(f"{flag} {file}: the file is empty; write {content} into it")
-    return text
 
 
 def _create_preview(options: Json) -> Json:

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from api.cli.finetune import read_system
 from api.cli.render import sanitize
 from api.cli.shell import connect, err, find_jobs, read_hub_variables
+from api.cli.text_flags import read_system
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import read_hub_access
