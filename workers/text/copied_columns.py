@@ -67,13 +67,19 @@ def mark_copied_columns(
 
 
 def drop_copied_columns(record: Record) -> None:
-    """Remove the marked columns if a prompt remains without them. `copied` then lists the removed ones."""
+    """Remove the marked columns, unless one is this record's only question. `copied` then lists the removed ones."""
     if not record.copied:
         return
     has_prompt = find_field(record, tuple(name for name in schemas.QUESTION_FIELDS if name not in record.copied))
-    record.copied = [name for name in record.copied if has_prompt and find_field(record, (name,))]
+    filled = schemas.list_filled(record, tuple(record.copied))
+    record.copied = [name for name in filled if has_prompt or _equals_answer(record, name)]
     for name in record.copied:
         del record[name]
+
+
+def _equals_answer(record: Record, name: str) -> bool:
+    answers = schemas.list_filled(record, ANSWER_FIELDS)
+    return any(_normalize(str(record[name])) == _normalize(str(record[answer])) for answer in answers)
 
 
 def _repeats_answers(examples: Sequence[_Example], name: str) -> bool:

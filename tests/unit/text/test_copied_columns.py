@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.messages import has_code
+from tests.messages import has_code, pattern
 from tests.unit.text.conftest import write_records
+from workers.common.errors import ProgramError
 from workers.text.copied_columns import SAMPLE_RECORDS
 from workers.text.dataset import TextOptions, preview
 from workers.text.prompts import describe_prompts, read_prompts
@@ -42,6 +43,8 @@ def test_the_majority_decides_for_the_whole_file(tmp_path):
     records = [{"question": "Q"}, *create_records(SQL, SAMPLE_RECORDS), other, {"query": "alone"}]
     assert [each.text for each in read_prompts(write_records(tmp_path, *records))[-2:]] == ["Q#?", "alone"]
     assert read_prompts(write_records(tmp_path, SQL, other))[0].text == "Q#?\nSELECT #;"
+    with pytest.raises(ProgramError, match=pattern("generate_no_prompt")):
+        read_prompts(write_records(tmp_path, SQL, SQL | {"question": None}))
 
 
 @pytest.mark.parametrize("options", [{}, {"pairs": True}, {"prompts": True}])
