@@ -1128,10 +1128,7 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     """Refuse the options of other objectives, and add the defaults of those that differ from supervised fine-tuning."""
     objective = values.get("objective", Params.objective)
     for name in values:
-        if owners := [owner for owner, names in OWN_OPTIONS.items() if name in names]:
-            remedy = _suggest_counterpart(objective, name)
-            expected = f"{' or '.join(map(repr, owners))}, because params.{name} is set; with {objective!r}, {remedy}"
-            require(objective in owners, "params.objective", objective, expected)
+        _require_owner(objective, name)
     uses_lora = values.get("lora") or values.get("adapter")
     if objective == "dpo":
         return {"learning_rate": (LORA_LEARNING_RATE if uses_lora else LEARNING_RATE) / 10} | values
@@ -1154,9 +1151,16 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _suggest_counterpart(objective: str, name: str) -> str:
-    other = COUNTERPARTS.get(objective, {}).get(name)
-    return f"use --{other.replace('_', '-')} (params.{other}) instead" if other else "omit that option"
+def _require_owner(objective: str, name: str) -> None:
+    """Refuse an option of other objectives, and name this objective's counterpart."""
+    owners = [owner for owner, names in OWN_OPTIONS.items() if name in names]
+    listed = " or ".join(map(repr, owners))
+    if other := COUNTERPARTS.get(objective, {}).get(name):
+        flag = f"--{other.replace('_', '-')}"
+        expected = f"{listed}, because params.{name} is set; with {objective!r}, use {flag} (params.{other}) instead"
+    else:
+        expected = f"{listed}, because params.{name} is set; with {objective!r}, omit that option"
+    require(not owners or objective in owners, "params.objective", objective, expected)
 
 
 def require_context(params: Params, config: Mapping[str, Any], longest: int) -> None:
