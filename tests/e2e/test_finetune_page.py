@@ -49,6 +49,8 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     page.get_by_label("Learning rate").fill("1e-4")
     page.get_by_text("More options").click()
     page.get_by_label("Packing").select_option("off")
+    page.get_by_label("System prompt").fill("Be brief.\n\nBe kind.")
+    page.get_by_label("Chat template arguments").fill("{}")
     page.get_by_label("Validation file").set_input_files(write_chats(tmp_path / "held.jsonl"))
     page.get_by_role("button", name="Preview").click()
     expect(page.locator("#sample mark")).to_have_text(f"{ANSWER}</s>", timeout=TIMEOUT_MS)
@@ -56,6 +58,7 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     page.get_by_role("button", name="Start fine-tuning").click()
     job = page.locator("#job").get_attribute("data-job", timeout=TIMEOUT_MS)
     params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
+    assert (params.pop("system"), params.pop("chat_template_kwargs")) == ("Be brief.\n\nBe kind.", {})
     assert params.pop("validation_data") == "validation_data/held.jsonl"
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
 
