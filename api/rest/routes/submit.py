@@ -22,6 +22,7 @@ from api.finetune.resuming import (
     list_changed_options,
     list_unsupported_options,
 )
+from api.finetune.reward_checks import list_missing_rewards
 from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit_log import annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -167,6 +168,11 @@ def clone(
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
     draft = SpecDraft.of(update_kept_steps(SpecDraft.of(stored).fields, wanted))
+    may_lack_rewards = changes.keys() & {"params", "data"} and draft.knows("bundle", "params", "data")
+    if may_lack_rewards and draft.fields.params.get("reward"):
+        missing = list_missing_rewards(draft.fields, read_bundle(draft.fields.bundle, back) or b"")
+        if missing:
+            raise InvalidFields(*(field_error("params.reward", None, why) for why in missing))
     return submit_draft(draft, back, by, dry_run, idempotency_key, team)
 
 
