@@ -141,6 +141,7 @@ ERROR_SECTIONS = {
     "prompts.json": "Prompts and reward files",
     "rollouts.json": "Rollouts",
     "rewards.json": "Reward functions",
+    "answers.json": "Expected answers and reward tests",
     "storage.json": "Storage, uploaded data and export",
     "responses.json": "Incomplete responses and copies of an object store",
     "requests.json": "Rejected API requests",
