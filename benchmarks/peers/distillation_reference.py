@@ -22,6 +22,13 @@ def compute_log_softmax(model: Any, prompt: list[int], tokens: list[int], temper
     return (logits / temperature).log_softmax(1)
 
 
+def score_events(model: Any, prompt: list[int], tokens: list[int], request: Json) -> torch.Tensor:
+    """Return each token's log-probability. That of a stop token is the one of stopping with any."""
+    stops = request["stop_tokens"]
+    rows = zip(compute_log_softmax(model, prompt, tokens, request["temperature"]), tokens, strict=True)
+    return torch.stack([row[stops].logsumexp(0) if token in stops else row[token] for row, token in rows])
+
+
 def differentiate(request: Json, teacher: Any, prompts: list[list[int]]) -> Json:
     """Save the policy gradient for the advantages log q − log p, and return the mean of log p − log q."""
     student = load_model(request["student"])
@@ -30,9 +37,9 @@ def differentiate(request: Json, teacher: Any, prompts: list[list[int]]) -> Json
     estimates = []
     for prompt, tokens in zip(prompts, request["completions"], strict=True):
         known = [min(token, last) for token in tokens]
-        own = compute_log_softmax(student, prompt, tokens, request["temperature"])[range(len(tokens)), tokens]
+        own = score_events(student, prompt, tokens, request)
         with torch.no_grad():
-            theirs = compute_log_softmax(teacher, prompt, known, request["temperature"])[range(len(tokens)), known]
+            theirs = score_events(teacher, prompt, known, request)
         estimates.append(own.detach() - theirs)
         terms.append(estimates[-1] * own)
     torch.cat(terms).mean().backward()

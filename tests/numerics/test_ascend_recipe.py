@@ -15,6 +15,7 @@ from tests.cann.worker import Worker
 from tests.messages import has_code
 from tests.numerics.device_rollouts import describe_batch, run_doctor_cases, run_rollouts, sample_on_both
 from tests.numerics.finetune import deepseek, pretraining
+from tests.numerics.finetune.distillation import write_teacher
 from tests.numerics.finetune.preferences import FOLDER, list_pairs, write_model
 from tests.numerics.finetune.rollouts import FAMILIES
 from tests.numerics.forked import run_module
@@ -293,6 +294,17 @@ def test_the_sampler_has_the_log_probabilities_of_training(worker, model, params
     found = worker.call(run_rollouts, describe_batch(tmp_path, model, params, "fp32"))
     assert found.metrics["sampler_mismatch"] < 1e-5
     assert (found.token.synchronizations, found.compiled_kernels) == (1, set())
+
+
+def test_distillation_scores_all_stop_tokens_as_one_event_on_the_device(worker, tmp_path):
+    teacher = write_teacher("llama", tmp_path)
+    (teacher / "generation_config.json").write_text(json.dumps({"eos_token_id": list(range(37))}))
+    params = {"objective": "distill", "teacher": str(teacher), "reward": None, "parts": 2, "temperature": 0.7}
+    found = worker.call(run_rollouts, describe_batch(tmp_path, "qwen3", params, "fp32"))
+    assert abs(found.metrics["kl"]) < 1e-5, "every token stops, so both models stop with certainty"
+    assert found.metrics["sampler_mismatch"] < 1e-5
+    assert found.training.synchronizations <= 5, "as with one stop token"
+    assert not found.compiled_kernels
 
 
 @pytest.mark.parametrize("rows", [1, 50])

@@ -9,11 +9,18 @@ from safetensors.numpy import load_file
 
 from benchmarks.rollouts.gradients import RATES, TENSOR_TOLERANCE, TOLERANCE, measure_errors
 from service.settings import ROOT
-from tests.numerics.finetune.distillation import FIXTURE, describe_distillation, describe_fixed_step, write_teacher
+from tests.numerics.finetune.distillation import (
+    FIXTURE,
+    STOP_TOKENS,
+    describe_distillation,
+    describe_fixed_step,
+    write_teacher,
+)
 from tests.numerics.finetune.preferences import FOLDER, write_model
 from tests.numerics.runs import train
 from tests.numerics.test_dpo import list_values
 from tests.numerics.test_export import export, open_checkpoint
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.recipes.finetune import FOLDER as PROGRAM
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.pretrained.files import index_weights
@@ -45,6 +52,7 @@ def test_gradients_match_pytorch_and_exports_have_only_the_student(tmp_path):
     assert [path.name for path in (tmp_path / "export").iterdir()] == ["weights.safetensors"]
     write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))
     assert read_float32(tmp_path / "hf").keys() == before.keys()
+    assert set(json.loads((tmp_path / "hf/generation_config.json").read_bytes())["eos_token_id"]) >= set(STOP_TOKENS)
 
 
 def train_student(folder, ranks, teacher, rows, **spec):
@@ -81,9 +89,10 @@ def test_an_adapter_teaches_its_base_which_also_stops_at_its_tokens(tmp_path):
     config = json.loads((adapter / "adapter_config.json").read_bytes())
     base = write_model("llama", tmp_path / "teacher")
     (adapter / "adapter_config.json").write_text(json.dumps(config | {"base_model_name_or_path": str(base)}))
-    (base / "generation_config.json").write_text(json.dumps({"eos_token_id": list(range(37))}))
+    (base / "generation_config.json").write_text(json.dumps({"eos_token_id": list(range(20))}))
     run = train(PROGRAM, 1, tmp_path, **describe_distillation(tmp_path, "llama", adapter, {"lora": 2}, steps=1))
     assert list_values(run, "kl")[0] > 0.01
-    assert list_values(run, "completion_length") == [1]
+    assert list_values(run, "completion_length")[0] < 5, "most tokens stop, so half the limit is rarely reached"
     write_files(tmp_path / "peft", encode_folder(*open_checkpoint(tmp_path), {}, "peft"))
     assert {min(each.shape) for each in read_float32(tmp_path / "peft").values()} == {2}
+    assert ChatTokenizer(tmp_path / "peft").stop_tokens == {*range(20), STOP_TOKENS[-1]}

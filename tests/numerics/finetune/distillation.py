@@ -20,10 +20,12 @@ FIXTURE = FOLDER / "distillation.safetensors"
 TEMPERATURE = 0.7
 STUDENT_ROWS = 37
 """The tokenizer has 32 tokens, and the other rows are padding."""
+STOP_TOKENS = 0, 1, 2, len(ALPHABET)
+"""Of the fixed step: two of the teacher, the student's, and the tokenizer's, which is in the other partition."""
 
 
 def write_teacher(name, parent, rows=STUDENT_ROWS):
-    """Copy a model of this folder, with another number of rows in its tables."""
+    """Copy a model of this folder, with another number of rows in its tables, and further stop tokens."""
     folder = write_model(name, parent / "teacher")
     tensors = {}
     for key, tensor in index_weights([folder]).items():
@@ -37,6 +39,7 @@ def write_teacher(name, parent, rows=STUDENT_ROWS):
     config = json.loads((folder / "config.json").read_bytes())
     config.get("text_config", config)["vocab_size"] = rows
     (folder / "config.json").write_text(json.dumps(config))
+    (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [0, 99]}))  # no model has row 99
     return folder
 
 
@@ -51,6 +54,9 @@ def describe_fixed_step(folder):
     rng = np.random.default_rng(0)
     completions = [[*rng.integers(3, len(ALPHABET), row % 10).tolist(), len(ALPHABET)] for row in range(2, 14)]
     completions[1][1] = STUDENT_ROWS - 1
+    for row, token in enumerate(STOP_TOKENS):
+        completions[row][-1] = token
+    completions[5].pop()  # truncated
     teacher = write_teacher("gemma3_text", folder, 34)
     params = {"temperature": TEMPERATURE, "parts": 2}
     return describe_distillation(folder, "llama", teacher, params, PROMPTS[:4], steps=1, shuffle=False), completions
@@ -61,7 +67,7 @@ if __name__ == "__main__":
         job, fixed = describe_fixed_step(Path(scratch))
         request = {"student": job["params"]["model"], "teacher": job["params"]["teacher"], "completions": fixed}
         request |= {"prompts": [each for each in PROMPTS[:4] for _ in range(job["params"]["group_size"])]}
-        request |= {"temperature": TEMPERATURE, "gradients": f"{scratch}/gradients"}
+        request |= {"temperature": TEMPERATURE, "stop_tokens": STOP_TOKENS, "gradients": f"{scratch}/gradients"}
         script = str(ROOT / "benchmarks/peers/distillation_reference.py")
         result = run_torch(script, 1, [json.dumps(request)], timedelta(minutes=10))
         save_file(load_file(request["gradients"]) | {"kl": np.array([result["kl"]])}, FIXTURE)

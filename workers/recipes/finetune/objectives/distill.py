@@ -15,6 +15,14 @@ class Distillation(OnPolicy):
 
     last_id: int | None = None
     """The teacher's last row, if the student's vocabulary is padded further."""
+    stop_tokens: tuple[int, ...] = ()
+    """Those of both models. A configuration may also name ids that a model has no row for, which are left out."""
+
+    def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
+        """See OnPolicy.create_training."""
+        rows = min(count_rows(each) for each in (model, model.teacher) if each)
+        self.stop_tokens = tuple(token for token in data.stop_tokens if 0 <= token < rows)
+        return super().create_training(ctx, data, model)
 
     def create_reference(self, ctx: "Context", model: Model) -> Model:
         """Return the teacher."""
@@ -31,7 +39,7 @@ class Distillation(OnPolicy):
         """See OnPolicy.create_loss."""
         from .distill_cells import DistillationLoss
 
-        return DistillationLoss(ctx, self.params, (head, reference_head), self.last_id)
+        return DistillationLoss(ctx, self.params, (head, reference_head), self.last_id, self.stop_tokens)
 
 
 def count_rows(model: Model) -> int:

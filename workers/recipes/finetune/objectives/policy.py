@@ -22,6 +22,8 @@ MIN_WEIGHT = 2.0**-40
 """The weight of a micro-batch without a counted token, so that a step of only such ones has a zero gradient."""
 States = tuple[Tensor, ...]
 """The final hidden states of the policy, and of the reference if there is one."""
+Scores = tuple[Tensor, Tensor]
+"""The log-probabilities of the labels, and of the events that the loss counts them as. Both are 0 for ignored ones."""
 
 
 class Policy:
@@ -91,17 +93,22 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
         labels, advantages, sampled = (targets[:, row] for row in range(3))
         ids = cast(labels, int32)
         is_counted = cast(ops.logical_not(ids == IGNORED), float32)  # `!=` would upload its scalar
-        log_probabilities = self.compute_log_probabilities(self.head, states[0], ids)
-        metrics = {"sampler_mismatch": ops.abs(log_probabilities - sampled)}
+        recomputed, log_probabilities = self.score_labels(self.head, states[0], ids)
+        metrics = {"sampler_mismatch": ops.abs(recomputed - sampled)}
         losses = -advantages
         if self.reference_head is not None:
-            log_ratios = self.compute_log_probabilities(self.reference_head, states[1], ids) - log_probabilities
-            metrics["kl"], penalties = self.penalize(log_ratios)
+            _, references = self.score_labels(self.reference_head, states[1], ids)
+            metrics["kl"], penalties = self.penalize(references - log_probabilities)
             losses = losses + penalties
         ratios = ops.exp(log_probabilities - ops.stop_gradient(log_probabilities))
         result = (ratios * losses).sum(), ops.clamp(is_counted.sum(), min=MIN_WEIGHT)
         self.report(metrics, is_counted)
         return result
+
+    def score_labels(self, head: nn.Cell, hidden: Tensor, labels: Tensor) -> Scores:
+        """Score each token as an event of its own."""
+        log_probabilities = self.compute_log_probabilities(head, hidden, labels)
+        return log_probabilities, log_probabilities
 
     def compute_log_probabilities(self, head: nn.Cell, hidden: Tensor, labels: Tensor) -> Tensor:
         """Return those of the labels at the sampling temperature, and 0 for ignored ones."""
