@@ -33,6 +33,7 @@ class Postgres:
         self.folder = folder
         self.address = address
         self.numbers = count()
+        self.environment: dict[str, str] = {}
         self.user = USER if os.geteuid() == 0 else None
         if self.user is not None:
             shutil.chown(folder, self.user)
@@ -46,7 +47,8 @@ class Postgres:
             )
 
     def run(self, *argv: str) -> None:
-        subprocess.run(argv, cwd=self.folder, user=self.user, check=True, capture_output=True)
+        environment = os.environ | self.environment
+        subprocess.run(argv, cwd=self.folder, user=self.user, env=environment, check=True, capture_output=True)
 
     def start(self) -> None:
         """Start the server; return when it answers."""
@@ -109,6 +111,23 @@ def running(address: str = "") -> Iterator[Postgres]:
         server.create()
         server.start()
         server.make_template()
+        yield server
+
+
+@contextmanager
+def translated(locale: str) -> Iterator[Postgres]:
+    """Run a server whose messages have the language and the encoding of a locale, without a template."""
+    with _stopping() as server:
+        server.create()
+        # The name selects the messages, so the smallest definition serves. Its missing categories give exit code 1.
+        command = ["localedef", "--force", "-i", "POSIX", "-f", locale.partition(".")[2], server.folder / locale]
+        assert subprocess.run(command, check=False, capture_output=True).returncode <= 1
+        server.environment = {"LOCPATH": str(server.folder), "LC_ALL": "", "LC_CTYPE": locale, "LANGUAGE": ""}
+        (server.folder / "data" / "postgresql.auto.conf").write_text(f"lc_messages = '{locale}'\n")
+        (server.folder / "data" / "pg_hba.conf").write_text(
+            "local all guarded scram-sha-256\nlocal all rejected reject\nlocal all all trust\n"
+        )
+        server.start()
         yield server
 
 

@@ -4,7 +4,6 @@ Transaction timeouts are set with SET LOCAL, so that they also apply behind PgBo
 """
 
 import os
-import re
 import secrets
 import time
 from collections.abc import Mapping
@@ -44,8 +43,6 @@ LOCK_TIMEOUT_SECONDS = 13
 APPLICATION_PREFIX = "muster-"
 READ_ONLY = "25006"
 IDLE_TIMEOUT = "25P03"
-TOO_MANY_CONNECTIONS = re.compile(r"too many (clients|connections)|connection slots are reserved|no more connections")
-"""libpq reports no SQLSTATE for a refused connection. The last alternative is PgBouncer's."""
 
 CLIENT_OPTIONS = {
     "connect_timeout": 10,
@@ -89,7 +86,7 @@ log = structlog.get_logger()
 def create_postgres_engine(url: str, component: Component | None, **options: Any) -> Engine:
     """Create an engine. That of a command has no component, and no timeouts, since its transactions may be long."""
     place = sa.make_url(url)
-    arguments = {name: value for name, value in _choose_options(place).items() if name not in place.query}
+    arguments = {name: value for name, value in choose_options(place).items() if name not in place.query}
     if component is not None:
         kept, most = POOL_SIZES[component]
         options |= {"pool_size": kept, "max_overflow": most - kept}
@@ -112,7 +109,7 @@ def create_postgres_engine(url: str, component: Component | None, **options: Any
     return engine
 
 
-def _choose_options(place: sa.URL) -> dict[str, Any]:
+def choose_options(place: sa.URL) -> dict[str, Any]:
     """Return the client's options. Among several hosts, libpq would otherwise accept a standby."""
     hosts = ",".join(place.normalized_query.get("host", ()))
     return CLIENT_OPTIONS | ({"target_session_attrs": "read-write"} if "," in hosts else {})
@@ -180,7 +177,10 @@ class _PoolGrowth:
                 return raw
             raw.close()
         except dialect.loaded_dbapi.OperationalError as error:
-            if not TOO_MANY_CONNECTIONS.search(str(error)):
+            from service.store.postgres_refusals import EXHAUSTED, diagnose_refusal  # SQLite needs no psycopg
+
+            code, _ = diagnose_refusal(str(error), options)
+            if code != EXHAUSTED:
                 raise
         finally:
             self._connecting.release()

@@ -55,7 +55,8 @@ def write_dump(url: str, target: Path) -> None:
     plain = sa.URL.create("postgresql", place.username, None, place.host, place.port, place.database, place.query)
     command = [_find_tool("pg_dump"), "--format=custom", f"--file={target}", f"--dbname={plain.render_as_string()}"]
     command += [f"--table={name}" for name in sorted(TABLE_NAMES)]  # these match only within the search path
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, env=_in_english(environment))
+    # The server's refusal has the encoding of its own locale.
+    ended = subprocess.run(command, capture_output=True, errors="replace", check=False, env=_in_english(environment))
     if ended.returncode == 0:
         return
     if versions := SERVER_VERSION.search(ended.stderr):

@@ -1,24 +1,15 @@
 """Diagnosis of a PostgreSQL database's set-up, which separates mistakes from outages that may pass."""
 
-import re
+from collections.abc import Mapping
 from typing import Any
 
 import sqlalchemy as sa
 
 from service.errors import StoreUnavailable, Unsupported
-from service.store.postgres import TOO_MANY_CONNECTIONS, create_postgres_engine
+from service.store.postgres import choose_options, create_postgres_engine
+from service.store.postgres_refusals import MISTAKES, diagnose_refusal
 from workers.common.messages.reason import NOTHING, Reason
 
-MISTAKES = {
-    "database_password_refused": r"(password|SASL) authentication failed|no password supplied",
-    "database_missing": r'database ".*" does not exist|no such database',
-    "database_role_refused": r'role ".*" does not exist|not permitted to log in|no such user|authentication failed',
-    "database_host_refused": r"pg_hba\.conf",
-    "database_connect_denied": r"permission denied for database",
-    "database_tls_failed": r"certificate|does not support SSL",
-    "database_url_invalid": r"invalid (connection option|\w+ value|integer value|port number)",
-}
-"""Patterns of libpq's messages, by message code. A refused connection has no SQLSTATE."""
 SETUP = sa.text("""
     SELECT current_database() AS database, current_user AS role, current_setting('server_encoding') AS encoding,
         coalesce(current_schema(), 'public') AS schema,
@@ -27,7 +18,6 @@ SETUP = sa.text("""
         has_table_privilege(to_regclass('lease'), 'UPDATE') AS may_update,
         current_setting('transaction_read_only') = 'on' AS is_read_only
 """)
-MAX_ERROR_CHARACTERS = 300
 
 
 def check_url(url: str) -> Reason:
@@ -40,25 +30,17 @@ def check_url(url: str) -> Reason:
         with engine.connect() as connection:
             return _check_setup(connection.execute(SETUP).one())
     except sa.exc.DBAPIError as error:
-        raise explain_refusal(str(error.orig)) from error
+        _, options = engine.dialect.create_connect_args(engine.url)
+        raise explain_refusal(str(error.orig), {**choose_options(engine.url), **options}) from error
     finally:
         engine.dispose()
 
 
-def explain_refusal(message: str) -> Unsupported | StoreUnavailable:
-    """Return the error for libpq's message about a failed connection."""
-    lines = [line.strip() for line in message.splitlines()]
-    for code, pattern in MISTAKES.items():
-        if line := next((line for line in lines if re.search(pattern, line)), ""):
-            return Unsupported(Reason.of(code, why=_shorten(line)))
-    if re.search("session is read-only|hot standby mode", message):
-        return StoreUnavailable(Reason.of("database_read_only"))
-    code = "database_connections_exhausted" if TOO_MANY_CONNECTIONS.search(message) else "database_unreachable"
-    return StoreUnavailable(Reason.of(code, why=_shorten(lines[0] if lines else "")))
-
-
-def _shorten(line: str) -> str:
-    return line.rpartition("FATAL:")[2].strip().removeprefix("connection failed: ")[:MAX_ERROR_CHARACTERS]
+def explain_refusal(message: str, options: Mapping[str, Any]) -> Unsupported | StoreUnavailable:
+    """Return the error for libpq's message about a failed connection with these options."""
+    code, why = diagnose_refusal(message, options)
+    reason = Reason.of(code) if code == "database_read_only" else Reason.of(code, why=why)
+    return Unsupported(reason) if code in MISTAKES else StoreUnavailable(reason)
 
 
 def _check_setup(setup: sa.Row[Any]) -> Reason:

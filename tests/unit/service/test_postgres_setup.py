@@ -11,13 +11,15 @@ from typer.testing import CliRunner
 from api.cli import parsers
 from api.cli.__main__ import app
 from service import __main__ as service
-from service.errors import StoreUnavailable, Unsupported
+from service.errors import NoSpareConnection, StoreUnavailable, Unsupported
 from service.install import lifetime
 from service.install.doctor import examine
 from service.install.home import prepare
 from service.settings import Settings
 from service.store.engine import disposing, open_engine, reading
+from service.store.postgres_dump import write_dump
 from service.store.postgres_setup import check_url, explain_refusal
+from tests.postgres import translated
 from workers.common.messages.reason import kind_of
 
 pytestmark = pytest.mark.postgres
@@ -54,11 +56,49 @@ def test_a_mistake_is_named(postgres, code):
         ('FATAL:  no pg_hba.conf entry for host "a", user "u", database "d"', Unsupported, "database_host_refused"),
         ('FATAL:  too many connections for role "u"', StoreUnavailable, "database_connections_exhausted"),
         ("FATAL:  the database system is starting up", StoreUnavailable, "database_unreachable"),
+        ("ВАЖНО:  отказано", StoreUnavailable, "database_refused"),
     ],
 )
-def test_a_refusal_is_a_mistake_or_an_outage(message, kind, code):
-    error = explain_refusal(f"connection failed: connection to server failed: {message}")
+def test_a_refusal_is_a_mistake_or_an_outage(message, kind, code, tmp_path):
+    error = explain_refusal(f"connection failed: connection to server failed: {message}", {"host": str(tmp_path)})
     assert (type(error), kind_of(error.args[0])) == (kind, code)
+
+
+@pytest.fixture(scope="module", params=["zh_CN.UTF-8", "zh_CN.GBK"])
+def chinese(request):
+    with translated(request.param) as server:
+        yield server
+
+
+def test_a_translated_refusal_is_named_and_legible(chinese, tmp_path):
+    urls = {
+        "database_password_refused": chinese.url("postgres").replace("//muster@", "//guarded:wrong@"),
+        "database_host_refused": chinese.url("postgres").replace("//muster@", "//rejected@"),
+        "database_connections_exhausted": set_up(chinese, [ROLE + " CONNECTION LIMIT 0", OWNED]),
+        "database_refused": set_up(chinese, [ROLE, OWNED + " ALLOW_CONNECTIONS false"]),
+    }
+    for code in ("database_role_refused", "database_missing", "database_connect_denied"):
+        urls[code] = set_up(chinese, MISTAKES[code])
+    for code, url in urls.items():
+        for hosts in (url, f"{url},{tmp_path}"):
+            with pytest.raises((Unsupported, StoreUnavailable), match=r"用户|角色|数据库") as raised:
+                check_url(hosts)
+            assert kind_of(raised.value.args[0]) == code
+    with pytest.raises(Unsupported, match="pg_dump failed"):
+        write_dump(urls["database_password_refused"], tmp_path / "dump")
+
+
+def test_requests_wait_after_a_translated_refusal_only_if_the_server_is_full(chinese):
+    for limit, error in (("CONNECTION LIMIT 0", NoSpareConnection), ("ALLOW_CONNECTIONS 0", sa.exc.OperationalError)):
+        url = set_up(chinese, [ROLE, f"{OWNED} {limit}"])
+        with disposing(open_engine(url, component="api")) as engine, pytest.raises(error):
+            engine.connect()
+
+
+def test_a_refusal_that_has_passed_counts_as_the_connection_limit(postgres):
+    options = {"host": str(postgres.folder), "user": "muster", "dbname": "postgres"}
+    error = explain_refusal("connection failed: 致命错误:  客户端过多", options)
+    assert kind_of(error.args[0]) == "database_connections_exhausted"
 
 
 def test_an_invalid_url_is_refused_without_showing_its_password(tmp_path):
