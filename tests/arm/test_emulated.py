@@ -8,6 +8,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.arm.measure import STEPS
+from workers.common.wire.findings import END, parse_findings
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(7200)]
 PYTHON = ROOT / ".tools" / "aarch64" / "bin" / "python"
@@ -44,6 +45,13 @@ def test_the_losses_agree_with_x86(emulated, native, mode):
     expected = dict(native[mode]["losses"])
     assert len(set(expected.values())) == STEPS
     assert dict(emulated[mode]["one"]["losses"]) == pytest.approx(expected, rel=1e-5)
+
+
+def test_the_self_test_finds_the_private_interfaces():
+    output = subprocess.check_output([PYTHON, "-m", "workers.compute.internals.selftest"], cwd=ROOT, text=True)
+    assert END in output.splitlines()
+    missing = [interface for interface, _, _ in parse_findings(output)]
+    assert missing == ["libdnnl: the matmul primitive in an audited release"], "that one is used only on x86-64"
 
 
 @pytest.mark.parametrize(("python", "machine"), [(PYTHON, "aarch64"), (sys.executable, "x86_64")], ids=["arm", "x86"])

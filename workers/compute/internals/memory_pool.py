@@ -35,7 +35,6 @@ DEFAULT_BLOCK_BYTES = 1 << 30
 SMALL_PAGE_BYTES = 4096
 """With larger pages, as on some ARM hosts, a huge page has up to 512 MiB, and would waste memory."""
 PT_LOAD = 1
-PF_X = 1
 PF_W = 2
 _device_peaks = [0]
 """An accelerator's high-water mark, which outlasts the resets of its peak."""
@@ -149,7 +148,7 @@ def _read_library(first: Region) -> tuple[list[int], list[tuple[int, bytes]]]:
             if has_bss:
                 spans = (address, stored), (address + stored, size - stored)
                 data += [(begin, ctypes.string_at(begin, length)) for begin, length in spans]
-            elif not flags & PF_X:
+            else:  # on aarch64, the constants are in the executable segment
                 position = image.find(TYPE_NAME, offset, offset + stored)
                 if position >= 0:
                     names.append(address + position - offset)
