@@ -195,9 +195,9 @@ class Transformer:
     @property
     def adapter(self) -> float:
         """Mean number of LoRA parameters in a layer with softmax attention."""
-        if self.latent:  # the targets are the dense MLP or the shared expert
+        if self.latent:  # the targets are two projections of the dense MLP or the shared expert
             inner = (1 - self.sparse_share) * self.inner + self.sparse_share * self.experts.shared_inner
-            return 3 * self.lora * (self.hidden + inner)
+            return 2 * self.lora * (self.hidden + inner)
         queries = 2 * self.heads if self.output_gate else self.heads
         return self.lora * (2 * self.hidden + self.head * (queries + self.groups))
 

@@ -80,7 +80,7 @@ def has_default_targets_in_both_mlps(draw):
 def test_the_default_adapter_of_latent_attention_matches_peft(reference, tmp_path):
     check_draw(reference, find_eager_seed(has_default_targets_in_both_mlps), tmp_path)
     config = json.loads((tmp_path / "peft" / "adapter_config.json").read_text())
-    expected = {f"mlp.{parent}{name}_proj" for parent in ("", "shared_experts.") for name in ("gate", "up", "down")}
+    expected = {f"mlp.{parent}{name}_proj" for parent in ("", "shared_experts.") for name in ("up", "down")}
     assert {name.split(".", 3)[3] for name in config["target_modules"]} == expected
     assert "target_parameters" not in config
 

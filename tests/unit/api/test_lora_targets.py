@@ -12,9 +12,10 @@ from workers.common.jobfolder import packing
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.models.config import select_lora_targets
-from workers.recipes.finetune.settings import MLP, read_params
+from workers.recipes.finetune.settings import read_params
 
 DEEPSEEK = CONFIGS["DeepSeek-V3"] | {"num_nextn_predict_layers": 0}
+DEFAULT = ("up_proj", "down_proj")
 REQUEST = {"model": "/base", "data": ["/chats.jsonl"], "lora": 8}
 RELEASED = """
 def select_lora_targets(config, params):
@@ -34,15 +35,15 @@ def count_adapter(**given):
 
 
 def test_estimates_count_routed_experts_only_if_they_are_targets():
-    dense = 3 * 8 * (7168 + 18432)
-    expert = 3 * 8 * (7168 + 2048)
+    dense = 2 * 8 * (7168 + 18432)
+    expert = 2 * 8 * (7168 + 2048)
     assert count_adapter() == 3 * dense + 58 * expert
-    assert count_adapter(lora_targets=MLP) == 3 * dense + 58 * 257 * expert
+    assert count_adapter(lora_targets=DEFAULT) == 3 * dense + 58 * 257 * expert
     assert count_adapter(lora_targets="q_proj,v_proj") == 61 * 8 * (1536 + 128 * 192 + 512 + 128 * 256)
     assert 61 * replace(parse_config(DEEPSEEK).model, lora=8).adapter == pytest.approx(count_adapter())
 
 
-@pytest.mark.parametrize(("is_released", "expected"), [(True, ("q_b_proj", "kv_b_proj")), (False, MLP)])
+@pytest.mark.parametrize(("is_released", "expected"), [(True, ("q_b_proj", "kv_b_proj")), (False, DEFAULT)])
 def test_continuations_keep_the_default_of_their_source(bench, tmp_path, is_released, expected):
     shutil.copytree(FOLDER, tmp_path / "recipe")
     if is_released:

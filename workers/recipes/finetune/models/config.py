@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..options import require, require_choice, require_integer
-from ..settings import BIAS_UPDATE_RATE, MLP, MTP_LOSS_WEIGHT, Params
+from ..settings import BIAS_UPDATE_RATE, MTP_LOSS_WEIGHT, Params
 
 # The values in `layer_types`.
 FULL = "full_attention"
@@ -146,7 +146,7 @@ def select_lora_targets(config: Config, params: Params, *, is_routed: bool = Fal
     if not params.lora:
         return ()
     if not params.lora_targets:
-        default = MLP if config.latent else QUERIES_AND_VALUES
+        default = ("up_proj", "down_proj") if config.latent else QUERIES_AND_VALUES
         return () if is_routed else default
     if config.latent and params.lora_targets == QUERIES_AND_VALUES:
         return "q_proj" if config.latent.query_rank is None else "q_b_proj", "kv_b_proj"
