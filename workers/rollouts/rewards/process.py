@@ -124,10 +124,11 @@ class RewardProcess:
         if not column.has_replied:
             random.Random(0).shuffle(singles)
             self._score_parts(singles[:PROBED_COMPLETIONS], column, request, poll)
-            singles = singles[PROBED_COMPLETIONS:] if column.has_replied else []
-        self._score_parts(singles, column, request, poll)
+            del singles[:PROBED_COMPLETIONS]
+        if column.has_replied:
+            self._score_parts(singles, column, request, poll)
         column.excuse_nans(groups)
-        if why := column.first_error or next(iter(column.errors.values()), None):
+        if why := column.first_error or next(iter(column.errors.values()), NOTHING):
             sys.stderr.write(Reason.of("reward_retried", why=why, lost=len(column.errors), count=count) + "\n")
         return column
 
