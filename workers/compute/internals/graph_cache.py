@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FunctionType
 from typing import Any, Protocol
+from unittest.mock import patch
 
 import mindspore as ms
 from mindspore import _c_expression, nn
@@ -153,3 +154,17 @@ def is_jit_wrapper(item: Any) -> bool:
 def is_traced(item: Any) -> bool:
     """Return whether this is a result of `ms.jit` whose compilations cannot be observed."""
     return is_jit_wrapper(item) and item.__globals__["__name__"].endswith(TRACING_MODULES)
+
+
+def probe_lookup() -> bool:
+    """Return whether the lookup of a call leads back to the decorated function."""
+    lookups = []
+
+    def look_up(executor: Any, *args: Any, **kwargs: Any) -> None:
+        lookups.append(_describe_jit_call(executor, args, kwargs))
+        raise _Compiled
+
+    wrapper = ms.jit(lambda value: value)
+    with patch.object(_api._JitExecutor, "compile", look_up), contextlib.suppress(_Compiled):
+        wrapper(1)
+    return is_jit_wrapper(wrapper) and lookups[0].args == (1,) and find_jit_wrapper(lookups[0], [wrapper]) is wrapper

@@ -131,11 +131,11 @@ FEATURES = (
             ".train.callback": "_InternalCallbackParam",
             ".train.callback:_CallbackManager": "_callbacks",
             ".train:ModelCheckpoint": "_prefix _directory",
-            ".nn:Cell": "current_phase",
             ".nn.cell": "_pynative_executor.grad_flag _pynative_executor.set_grad_flag",
             ".dataset:Dataset": "_global_step",
             ".common.seed": "_KERNEL_SEED",
         },
+        {"_create_time of a jit call: repeated compilations": "graph_cache:probe_lookup"},
     ),
     Feature(
         "the fast rendezvous of scripts",
