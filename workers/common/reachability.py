@@ -8,12 +8,15 @@ import gc
 import sys
 from collections import deque
 from collections.abc import Collection, Iterable
+from itertools import chain, islice
 from types import FrameType, FunctionType
 from typing import Any
 
 MAX_OBJECTS = 100_000
 MAX_LENGTHS: dict[type, int] = {list: 256, tuple: 256, set: 256, deque: 256, dict: 4096}
-"""Longer containers are assumed to hold samples. Reading them is slow, and copies a forked worker's pages."""
+"""Longer containers are assumed to hold samples. Reading all is slow, and copies a forked worker's pages."""
+SAMPLED_ITEMS = 64
+"""The number of items that are searched in a longer container."""
 
 
 def find_reachable(roots: Iterable[Any], kinds: Collection[type], skipped_modules: Collection[str]) -> list[Any]:
@@ -31,12 +34,18 @@ def find_reachable(roots: Iterable[Any], kinds: Collection[type], skipped_module
 def _list_references(item: Any, skipped_modules: Collection[str]) -> Iterable[Any]:
     kind = type(item)  # isinstance would run the code of a proxy
     is_long = type(kind) is type and kind in MAX_LENGTHS and len(item) > MAX_LENGTHS[kind]
-    if is_long or kind is FrameType or _find_module_name(item) in skipped_modules:
+    if kind is FrameType or _find_module_name(item) in skipped_modules:
         return ()
-    references = gc.get_referents(item)
+    references = _list_first_items(item) if is_long else gc.get_referents(item)
     if kind is FunctionType:  # it may import a module in its body
         references += map(sys.modules.get, item.__code__.co_names)
     return filter(gc.is_tracked, references)
+
+
+def _list_first_items(container: Any) -> list[Any]:
+    items = container.values() if type(container) is dict else container
+    # `chain` creates the iterator inside `list`, so no other thread can resize the container in between.
+    return list(islice(chain(items), SAMPLED_ITEMS))
 
 
 def _find_module_name(item: Any) -> str:

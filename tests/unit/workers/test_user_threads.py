@@ -45,6 +45,11 @@ def test_generators_are_found_beside_a_thread(thread_errors, monkeypatch):
     assert thread_errors == []
 
 
+@pytest.mark.parametrize("collect", [list, tuple, set, collections.deque, lambda items: dict(enumerate(items))])
+def test_the_first_generators_of_a_long_container_are_found(collect):
+    assert len(GeneratorMonitor().states(collect(map(random.Random, range(5000))))) == 64
+
+
 @pytest.mark.parametrize(
     ("container", "add"),
     [
