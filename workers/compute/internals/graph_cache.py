@@ -19,7 +19,8 @@ from workers.compute.internals.compiler import COMPILERS
 
 TRACING_MODULES = ("jit_trace", "pijit_context")
 """The modules of the capture modes "trace" and "bytecode", which compile a function while they run it."""
-_api: Any = sys.modules[ms.jit.__module__]  # its name differs between versions
+_api: Any = sys.modules[ms.jit.__module__]  # its name differs between versions, as does that of the class
+_jit_executor: Any = getattr(_api, "_JitExecutor", None) or _api._MindsporeFunctionExecutor
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,7 @@ class GraphCache:
         """Observe all lookups from now on."""
         list_state_attributes()  # it reads the bytecode of the original `Cell.compile` once
         nn.Cell.compile = self._wrap_lookup(nn.Cell.compile, _describe_cell_call)
-        _api._JitExecutor.compile = self._wrap_lookup(_api._JitExecutor.compile, _describe_jit_call)
+        _jit_executor.compile = self._wrap_lookup(_jit_executor.compile, _describe_jit_call)
         for compiler in (getattr(_c_expression, name) for name in COMPILERS if hasattr(_c_expression, name)):
             compiler.compile = self._wrap_compiler(compiler.compile)
 
@@ -107,6 +108,8 @@ class GraphCache:
         finally:
             self._skips_run = False
             executor.set_grad_flag(earlier_flag)
+            if hasattr(executor, "set_jit_compile_status"):  # in MindSpore 2.7, the call that was left resets it
+                executor.set_jit_compile_status(False, "")
 
 
 def _is_main_thread() -> bool:
@@ -165,6 +168,6 @@ def probe_lookup() -> bool:
         raise _Compiled
 
     wrapper = ms.jit(lambda value: value)
-    with patch.object(_api._JitExecutor, "compile", look_up), contextlib.suppress(_Compiled):
+    with patch.object(_jit_executor, "compile", look_up), contextlib.suppress(_Compiled):
         wrapper(1)
     return is_jit_wrapper(wrapper) and lookups[0].args == (1,) and find_jit_wrapper(lookups[0], [wrapper]) is wrapper

@@ -135,7 +135,7 @@ FEATURES = (
             ".dataset:Dataset": "_global_step",
             ".common.seed": "_KERNEL_SEED",
         },
-        {"_create_time of a jit call: repeated compilations": "graph_cache:probe_lookup"},
+        {"_JitExecutor or _MindsporeFunctionExecutor, and its _create_time: jit calls": "graph_cache:probe_lookup"},
     ),
     Feature(
         "the fast rendezvous of scripts",
