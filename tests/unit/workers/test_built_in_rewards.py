@@ -112,6 +112,11 @@ FORMS = {
     "gaokao": (r"$3-2\mathrm{i}$", [r"\boxed{3 - 2i}", "故答案为\uff1a$3-2i$\uff0e"], [r"\boxed{1}", "答案是 3+2i"]),
     "blanks": (r"4;$\frac{2}{7}$", ["【答案】4\uff1b$\\frac27$ <eoa>"], [r"\boxed{\frac{2}{7};4}", r"\boxed{4}"]),
     "choice": ("B", ["故选\uff1aB。", r"\boxed{\text{B}}"], ["故选 C", "答案是 B 或 C"]),
+    "option": (
+        "B",
+        ["Answer: (B)", r"\boxed{\textbf{(B)}\ 12}", "Answer: B) 28%", "<answer>B. the moon</answer>"],
+        ["Answer: (C)", "Answer: (B), (C)", "Answer: B) 1 C) 2", "Answer: (B) is wrong", "Answer: B.C", "(B) first"],
+    ),
     "chinese": ("x=1 是必要条件", ["答案\uff1ax=1 是必要条件。"], ["答案\uff1ax=1 是充分条件", r"\boxed{1}"]),
     "counted": (12, ["答案是12个。", "答案\uff1a\uff11\uff12"], ["答案是12万", "答案是12或13", "答案不是12"]),
     "skywork": ('["58"]', [r"\boxed{58}"], [r"\boxed{5}"]),
@@ -151,6 +156,21 @@ def test_only_right_answers_earn_the_reward(name, form):
 def test_exact_keeps_different_texts_apart(answer, other):
     for form in ("{}", "<answer>{}</answer>", "{}" if "\n" in answer else "#### {}"):
         assert [grade("exact", form.format(each), {"answer": answer}) for each in (answer, other)] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        ("4e7", [r"4 \times 10^7", "40,000,000", r"v = 0.4\cdot10^{8} \mathrm{~m}"], ["7e4", "4", "1e" + "9" * 30]),
+        ("2.5e-12", [r"2.50 \times 10^{-12}\text{ J}", "25E-13"], [r"2.6 \times 10^{-12}", "0"]),
+        (r"10^{-9}", ["1e-9", r"\frac{1}{10^9}"], ["0.000000002", "0.0"]),
+        ("3e-2", ["0.03", "-2+3e"], ["0.3"]),
+        ("x=0", ["0.0"], ["y=0"]),
+    ],
+)
+def test_math_reads_scientific_notation(answer, right, wrong):
+    rewards = {each: grade("math", f"\\boxed{{{each}}}", {"answer": answer}) for each in right + wrong}
+    assert rewards == dict.fromkeys(right, 1) | dict.fromkeys(wrong, 0)
 
 
 def test_math_reads_a_formula_that_a_sentence_announces():

@@ -30,6 +30,10 @@ CONJUNCTION = re.compile(r",? ?(?:and|or)|[,;和或]")
 TEXT_GROUP = re.compile(r"\\(?:text(?:bf|rm|it)?|mbox|math(?:rm|bf))\s*\{([^{}]*)\}")
 COMMAND = re.compile(r"\\(?:begin|end)\{\w+\}|\\[A-Za-z]+")
 NUMBER = re.compile(r"-?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)")
+SCIENTIFIC_NUMBER = re.compile(rf"{NUMBER.pattern}(?:[eE][-+]?[0-9]{{1,3}})?")
+POWER_OF_TEN = re.compile(r"(?:\\times|\\cdot|[*\u00d7])10\^\{?([-+]?[0-9]+)\}?$")
+OPTION = re.compile(r"\(?([A-J])(?:\)|\. )(.*)")
+"""The letter and the text of a multiple-choice option."""
 GROUPED_NUMBER = re.compile(r"-?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
 LATEX_UNIT = re.compile(r"(?<=[^\s,;=])\s?(\\(?:text|mbox)\{[^{}\d]+\}(?:\^\{?[23]\}?)?|\^\{?\\circ\}?|°|\\?%)$")
 PLAIN_UNIT = re.compile(r"(?<=[\d}])( [A-Za-z]{2}[A-Za-z /'-]*| ?[\u4e00-\u9fff]{1,4})$")
@@ -218,6 +222,23 @@ def _read_formula(text: str) -> Formula:
     return Formula(variable, value, {"circ": "°", "degrees": "°", "度": "°", "percent": "%"}.get(unit, unit))
 
 
+def _read_option_letter(text: str) -> str | None:
+    """Return the B of `(B)` or of `B. 12`, unless the rest may name another option or retract this one."""
+    option = OPTION.fullmatch(TEXT_GROUP.sub(r"\1", _remove_delimiters(text)))
+    if not option or NOT_A_UNIT.search(option[2]):
+        return None
+    return None if re.search(r"\b[A-J]+\b", option[2], re.ASCII) else option[1]
+
+
+def _read_number(text: str) -> str | None:
+    """Return a quantity's number as Decimal reads it, or None for a percentage or any other formula."""
+    if len(text) > MAX_FORMULA_CHARACTERS:
+        return None
+    formula = _read_formula(text.replace("\\mathrm{~", "\\text{"))
+    number = POWER_OF_TEN.sub(r"e\1", re.sub(r"^(?=10\^)", "1*", formula.value))
+    return number if SCIENTIFIC_NUMBER.fullmatch(number) and formula.unit != "%" else None
+
+
 def _compare_texts(given: FinalAnswer, expected: FinalAnswer) -> bool:
     if expected.text in (given.text, given.context):
         return True
@@ -225,6 +246,8 @@ def _compare_texts(given: FinalAnswer, expected: FinalAnswer) -> bool:
         return False
     has_lost_period = given.is_marked and given.context.endswith(expected.text)
     if has_lost_period and given.text == _trim_line(expected.text):
+        return True
+    if given.is_marked and _read_option_letter(given.text) == expected.text:
         return True
     if not _is_formula(expected.text):
         return given.is_marked and TEXT_GROUP.sub(r"\1", re.sub(r"^\$(.+)\$$", r"\1", given.text)) == expected.text
@@ -282,9 +305,12 @@ def _split_values(text: str, separator: str) -> list[str]:
 
 
 def _compare_formulas(given: str, expected: str) -> bool:
-    are_numbers = NUMBER.fullmatch(given) and NUMBER.fullmatch(expected)
-    if are_numbers and abs(Decimal(expected)) < MIN_ROUNDED_VALUE:
-        return Decimal(given) == Decimal(expected)
+    ours = _read_number(given)
+    theirs = None if "=" in expected else _read_number(expected)
+    if ours and theirs:
+        has_exponent = "e" in (ours + theirs).lower()  # math-verify reads the e of 4e7 as Euler's number
+        if has_exponent or abs(Decimal(theirs)) < MIN_ROUNDED_VALUE:
+            return Decimal(ours) == Decimal(theirs)
     return _verify(_parse_formula(expected), _parse_formula(given))
 
 
