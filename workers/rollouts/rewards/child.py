@@ -105,6 +105,8 @@ def import_file(file: Path, seed: int) -> ModuleType:
     sys.path[:] = [str(first), *sys.path, str(last)]
     if not levels:
         return import_path(file, file.stem)
+    # A function may start an interpreter that imports its package, as TRL's accuracy_reward does.
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(first), os.environ.get("PYTHONPATH")]))
     package = import_path(top, top.name.replace(".", "_"))
     name = ".".join([package.__name__, *file.with_suffix("").relative_to(top).parts])
     return importlib.import_module(name.removesuffix(".__init__"))
