@@ -11,7 +11,7 @@ from api.finetune.model_checks import CheckedModel, check_model, check_teacher
 from api.finetune.pretrain_checks import check_pretraining
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Refusal, Report, Span, refusing
 from api.finetune.request import count_model_copies
-from api.finetune.reward_checks import check_answers, check_reward, create_reward_test
+from api.finetune.reward_checks import check_answers, check_reasoning, check_reward, create_reward_test
 from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -134,13 +134,18 @@ def _check_data(
             extent = _describe_steps(spec, found, params)
         else:
             extent = [Reason.of("finetune_partial", count=max_records)]
-    test = create_reward_test(found.prompts, Tokenizer(model.tokenizer), params.reward) if params.reward else None
+    test = None
+    notes = [*found.notes, *check_answers(found.prompts, params.reward)]
+    if params.reward:
+        tokenizer = Tokenizer(model.tokenizer)
+        test = create_reward_test(found.prompts, tokenizer, params.reward)
+        notes += check_reasoning(found.prompts, tokenizer, params.reward)
     return Report(
         revision=model.revision,
         sample=[Span(text=text, is_trained=is_trained) for text, is_trained in found.spans],
         counts=asdict(found.counts),
         skipped=dict(found.skipped),
-        notes=[Message.of(note) for note in (*found.notes, *check_answers(found.prompts, params.reward), *extent)],
+        notes=[Message.of(note) for note in (*notes, *extent)],
         max_micro_batch_size=_find_max_micro_batch_size(params, model, found),
         reward_test=test,
     )

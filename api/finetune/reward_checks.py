@@ -98,6 +98,16 @@ def _list_final_answers(value: Any, prompt: Any, rewards: Sequence[str]) -> list
     return [answer for each in texts if (answer := find_final_answer(each, is_expected=True)).text]
 
 
+def check_reasoning(prompts: Sequence[PromptSample], tokenizer: Tokenizer, rewards: Sequence[str]) -> list[Reason]:
+    """Return a note if the reward `format` asks for a think block after prompts that have closed theirs."""
+    count = sum(_decode_end(each, tokenizer).endswith("</think>") for each in prompts) if "format" in rewards else 0
+    return [Reason.of("reward_thinking_off", count=count, total=len(prompts))] if count else []
+
+
+def _decode_end(sample: PromptSample, tokenizer: Tokenizer) -> str:
+    return tokenizer.decode(sample.ids[-PROMPT_END_TOKENS:].tolist()).rstrip()
+
+
 def create_reward_test(
     prompts: Sequence[PromptSample], tokenizer: Tokenizer, rewards: Sequence[str]
 ) -> RewardTest | None:
@@ -108,7 +118,7 @@ def create_reward_test(
         if len(record) > MAX_TEST_BYTES:
             continue
         prompt, columns = json.loads(record)
-        is_open = tokenizer.decode(sample.ids[-PROMPT_END_TOKENS:].tolist()).rstrip().endswith("<think>")
+        is_open = _decode_end(sample, tokenizer).endswith("<think>")
         answers = _list_final_answers(columns.get(sample.answer_column), prompt, rewards)
         texts = _write_completions(join_messages(prompt), answers, rewards, is_open=is_open)
         completions = [

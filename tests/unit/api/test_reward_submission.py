@@ -198,6 +198,12 @@ def test_a_dry_run_grades_against_the_column_of_the_truth(fields, options, colum
     assert (test["answer_column"], test["completions"][0]["text"], codes) == (column, right, {"rewards_prefer_right"})
 
 
+@pytest.mark.parametrize(("reward", "is_noted"), [("format", True), ("exact", False)])
+def test_a_dry_run_warns_if_format_needs_reasoning_that_the_prompt_has_closed(reward, is_noted):
+    _, codes = preview_record({"prompt": "5+7? <think>\n\n</think>\n\n", "answer": "12"}, reward)
+    assert ("reward_thinking_off" in codes) == is_noted
+
+
 def test_a_dry_run_closes_the_reasoning_that_the_prompt_opens():
     test, codes = preview_record({"prompt": r"5+7? Use \boxed{}. <think>", "answer": "12"}, "math,format")
     assert [[*each["rewards"].values()] for each in test["completions"]] == [[1, 1], [0, 1], [0, 0], [0, 0]]
@@ -230,6 +236,17 @@ def test_a_reward_file_brings_what_it_needs_of_its_package(module):
     assert paths.keys() == {"reward-code-2/alone.py", *(f"reward-code/grading/{name}" for name in needed)}
     test, _ = preview_record({"question": "?"}, "src/grading/tasks/r.py:f")
     assert [each["rewards"] for each in test["completions"]] == [{"f": 14}, {"f": 0}]
+
+
+def test_a_rewards_subprocess_can_import_its_package():
+    code = """import subprocess, sys
+from . import worker
+def f(completions, **_):
+    return [subprocess.call([sys.executable, "-m", "graders.worker"])] * len(completions)
+"""
+    write_files({"src/graders/__init__.py": "", "src/graders/worker.py": "", "src/graders/own.py": code})
+    test, _ = preview_record({"question": "?"}, "src/graders/own.py:f")
+    assert test["completions"][0]["rewards"] == {"f": 0}
 
 
 def test_a_clone_uploads_its_new_reward_files(sdk):  # noqa: F811
