@@ -8,6 +8,7 @@ import signal
 import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -182,7 +183,11 @@ def _opening_folder(source: str, checkpoint: str | None, hub: ModelSource) -> It
     client = connect()
     [job] = find_jobs(client, [source])
     with tempfile.TemporaryDirectory(prefix="muster-model-") as name:
-        client.export_model(job["id"], name, "hf", checkpoint)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", UserWarning)
+            client.export_model(job["id"], name, "hf", checkpoint)
+        for warning in caught:
+            _print_note(f"warning: {warning.message}")
         err.print(f"job {job['id']}, step {json.loads(Path(name, 'muster.json').read_bytes())['step']}")
         yield Path(name)
 

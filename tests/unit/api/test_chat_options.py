@@ -1,13 +1,15 @@
 """The system prompt and the template arguments from submission to generation, and options of other objectives."""
 
 import json
+import warnings
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
-from api.cli.full.completions import read_chat_flags
+from api.cli.full.completions import _opening_folder, read_chat_flags
 from api.cli.shell import app
 from api.finetune.report import Refusal, refusing
 from api.finetune.resuming import FIXED
@@ -98,3 +100,14 @@ def test_generation_prefers_flags_to_the_record_and_that_to_the_training(base):
 def test_generation_refuses_an_argument_without_effect(base, variables, options, code):
     with pytest.raises(ProgramError, match=pattern(code)) if code else nullcontext():
         ChatTokenizer(base, given=ChatSettings(None, variables), **options)
+
+
+def test_chat_prints_an_exports_warning_without_a_source_line(monkeypatch, capsys):
+    def export_model(job, folder, *_):
+        Path(folder, "muster.json").write_text('{"step": 2}')
+        warnings.warn("send the same system message", stacklevel=1)
+
+    monkeypatch.setattr("api.cli.full.completions.connect", lambda: SimpleNamespace(export_model=export_model))
+    monkeypatch.setattr("api.cli.full.completions.find_jobs", lambda *_: [{"id": "j"}])
+    with _opening_folder("j", None, None):
+        assert capsys.readouterr().err.splitlines() == ["warning: send the same system message", "job j, step 2"]
