@@ -135,17 +135,17 @@ def _check_data(
         else:
             extent = [Reason.of("finetune_partial", count=max_records)]
     test = None
-    notes = [*found.notes, *check_answers(found.prompts, params.reward)]
+    findings = [*found.notes, *check_answers(found.prompts, params.reward)]
     if params.reward:
         tokenizer = Tokenizer(model.tokenizer)
         test = create_reward_test(found.prompts, tokenizer, params.reward)
-        notes += check_reasoning(found.prompts, tokenizer, params.reward)
+        findings += check_reasoning(found.prompts, tokenizer, params.reward)
     return Report(
         revision=model.revision,
         sample=[Span(text=text, is_trained=is_trained) for text, is_trained in found.spans],
         counts=asdict(found.counts),
         skipped=dict(found.skipped),
-        notes=[Message.of(note) for note in (*notes, *extent)],
+        notes=[Message.of(note) for note in (*findings, *extent)],
         max_micro_batch_size=_find_max_micro_batch_size(params, model, found),
         reward_test=test,
     )
