@@ -26,7 +26,7 @@ REMAINING = {
     ),
     "set_auto_parallel_context get_auto_parallel_context reset_auto_parallel_context": (
         "users' programs and scripts set this context; Muster resets or suspends it, and the doctor's script sets it",
-        f"{COMPUTE}/device/runtime.py {COMPUTE}/script/model.py workers/tools/workload/script.py",
+        f"{COMPUTE}/device/runtime.py {COMPUTE}/script/compilations.py workers/tools/workload/script.py",
     ),
     "hal.get_device_name hal.get_device_properties": ("there is no successor", f"{COMPUTE}/device/interface.py"),
     "Tensor.assign_value": (

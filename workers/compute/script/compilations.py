@@ -17,7 +17,7 @@ import numpy as np
 from mindspore import nn
 
 from workers.common.messages.compact import compact
-from workers.compute.device.runtime import is_graph_mode
+from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.internals.graph_cache import GraphCache, Lookup, find_jit_wrapper, is_traced
 from workers.compute.script.cells import to_array
 from workers.compute.script.constants import ConstantTensors
@@ -218,10 +218,10 @@ def _using_mode(execution_mode: int) -> Iterator[None]:
     """A callback may evaluate in another execution mode than that of training."""
     earlier = ms.GRAPH_MODE if is_graph_mode() else ms.PYNATIVE_MODE
     if execution_mode != earlier:
-        ms.set_context(mode=execution_mode)
+        set_graph_mode(execution_mode == ms.GRAPH_MODE)
     yield
     if execution_mode != earlier:
-        ms.set_context(mode=earlier)
+        set_graph_mode(earlier == ms.GRAPH_MODE)
 
 
 def _is_user_code(item: Any) -> bool:
