@@ -86,8 +86,9 @@ def test_recorded_answers_are_those_of_the_checkpoints_and_keep_the_hash(muster,
 
 def test_transformers_and_peft_load_the_exports_and_give_the_recorded_answers(muster, lora_jobs):
     _, job = lora_jobs
-    for format in ("hf", "peft"):
-        muster.client.export_model(job, format, format)
+    muster.client.export_model(job, "hf", "hf")
+    with pytest.warns(UserWarning, match="modules_to_save"):  # vLLM refuses the trained head
+        muster.client.export_model(job, "peft", "peft")
     script = Path(__file__).with_name("transformers_answers.py")
     command = [install_packages(FOR_EXPORTS), "-I", script, "hf", "peft", MAX_NEW_TOKENS, *PROMPTS]
     ended = subprocess.run(command, env=os.environ | {"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True)
