@@ -8,7 +8,7 @@ import re
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from importlib.metadata import version
@@ -18,6 +18,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.origin import describe_origin, format_origin
 from benchmarks.verdict import Json as Json
 from benchmarks.verdict import describe_setup, find_regressions, judge_goal, list_costs, read_baselines, update_baseline
 from workers.compute.device.cpu import cpu_model, numeric_cpu
@@ -147,6 +148,24 @@ def describe_run() -> Json:
     run = {"date": date, "revision": revision, "full": "--full" in sys.argv}
     run["arguments"] = [word for word in sys.argv[1:] if word not in SHARED_OPTIONS]
     return run | {"machine": machine(), "mindspore": version("mindspore")}
+
+
+def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print a study's table as Markdown, with the commit, date and CPU that its decision page must name."""
+    print(f"\n{title}. {format_origin(describe_origin())}.\n\n{render_table(columns, [])}", flush=True)
+    for row in rows:
+        print(render_line(row), flush=True)
+
+
+def render_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Render a Markdown table."""
+    return "\n".join([render_line(columns), "|---" * len(columns) + "|", *map(render_line, rows)])
+
+
+def render_line(cells: Sequence[object]) -> str:
+    """Render one line of a Markdown table."""
+    escaped = (" ".join(format_cell(cell).split()).replace("|", "\\|") for cell in cells)
+    return f"| {' | '.join(escaped)} |"
 
 
 @dataclass

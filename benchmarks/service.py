@@ -81,14 +81,14 @@ def environment_of(code: Path) -> dict[str, str]:
 @contextmanager
 def running(cpus: int, tree: Path = ROOT) -> Iterator[Service]:
     """Start a service from a source tree, and stop it on exit, error or interrupt."""
-    with _at_interrupts(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="muster-bench-") as folder:
+    with handle_interrupts(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="muster-bench-") as folder:
         home = Path(folder)
         try:
             run_cli(home, "up", "--cpus", str(cpus), tree=tree)
             with Client.of_home(home) as client:
                 yield Service(home, client)
         finally:
-            with _at_interrupts(signal.SIG_IGN):  # a second Ctrl-C must not abort the shutdown
+            with handle_interrupts(signal.SIG_IGN):  # a second Ctrl-C must not abort the shutdown
                 run_cli(home, "down", tree=tree)
 
 
@@ -105,7 +105,7 @@ def running_releases(commits: Mapping[str, str]) -> Iterator[dict[str, Service]]
 
 
 @contextmanager
-def _at_interrupts(do: Any) -> Iterator[None]:
+def handle_interrupts(do: Any) -> Iterator[None]:
     """Temporarily install a handler for interrupts that are not already ignored, as they are under nohup."""
     heeded = [number for number in INTERRUPTS if signal.getsignal(number) != signal.SIG_IGN]
     before = {number: signal.signal(number, do) for number in heeded}

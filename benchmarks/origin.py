@@ -1,0 +1,50 @@
+"""The commit, date and machine that a published figure comes from."""
+
+import os
+import re
+import subprocess
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from importlib.metadata import version
+
+from service.settings import ROOT
+from workers.compute.device.cpu import cpu_model, numeric_cpu
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The source tree and the machine at the start of a run."""
+
+    commit: str
+    is_dirty: bool
+    date: str
+    cpu: str
+    cores: int
+    load: float
+    """The load average of the last minute."""
+    mindspore: str
+
+
+def run_git(*words: str) -> str:
+    """Return the output of a Git command in this tree. Raises CalledProcessError if it fails."""
+    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def describe_origin() -> Origin:
+    """Describe this tree and this machine."""
+    return Origin(
+        commit=run_git("rev-parse", "--short=8", "HEAD"),
+        is_dirty=bool(run_git("status", "--porcelain")),
+        date=datetime.now(UTC).date().isoformat(),
+        cpu=cpu_model(numeric_cpu()),
+        cores=len(os.sched_getaffinity(0)),
+        load=round(os.getloadavg()[0], 2),
+        mindspore=version("mindspore"),
+    )
+
+
+def format_origin(origin: Origin) -> str:
+    """Name a run's commit, date and machine."""
+    changes = " with uncommitted changes" if origin.is_dirty else ""
+    cpu = re.sub(r"\((R|TM)\)| (CPU|Processor)\b", "", origin.cpu)
+    return f"Commit {origin.commit}{changes}, {origin.date}, {cpu}, {origin.cores} cores"

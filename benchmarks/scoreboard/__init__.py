@@ -1,0 +1,1 @@
+"""The scoreboard: `rows` declares the rows, and each measurement is a module with a `measure` function."""
