@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 from mindspore import Parameter, Tensor, nn
 
-from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from service.settings import ROOT
 from tests.numerics import one_process
+from tests.numerics.support.optimizers import OPTIMIZERS, SCHEDULES
 from workers.common.errors import ProgramError
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.messages.reason import Reason, kinds_in

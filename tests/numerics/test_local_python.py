@@ -53,7 +53,7 @@ def test_worker_entry_points_import_in_a_minimal_environment(tmp_path):
 
 
 def test_graph_mode_needs_no_package_that_mindspore_2_9_added():
-    """A quick substitute for `benchmarks.environments`, which installs the earlier releases."""
+    """A quick substitute for `test_mindspore_versions.py`, which installs the earlier releases."""
     sources = [path for path in (ROOT / "workers").rglob("*.py") if "blocks" not in path.parts]
     pattern = re.compile(r"^(from|import) mindspore\.graph\b", re.MULTILINE)  # a guarded import is indented
     assert [path.name for path in sources if pattern.search(path.read_text())] == []

@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rehearsing import protocol
-from benchmarks.rehearsing.tensors import DEEPSEEK_V3, DeepSeek, Model, list_weights, place_weights
-from benchmarks.report import Report
+from benchmarks.studies.rehearsal import protocol
+from benchmarks.studies.rehearsal.tensors import DEEPSEEK_V3, DeepSeek, Model, list_weights, place_weights
 from tests.numerics.forked import run_module
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.wire.protocol import Layout
 from workers.recipes import finetune
 
+MAX_STEP_BYTES = 1e6
+"""The control traffic of a rank in a step, at 1,024 ranks."""
 SMALL = Model(layers=2, experts=4, hidden=12, expert_width=6, heads=4, key_value_heads=2, head_size=8, vocabulary=38)
 
 
@@ -64,15 +65,14 @@ def compare_tensors():
 
 
 def rehearse_lora():
-    from benchmarks.rehearsing.member_job import rehearse
+    from benchmarks.studies.rehearsal.member_job import rehearse
 
-    scenario = protocol.Scenario("LoRA", 34, Layout(tensor=2), Model(parts=2, lora=8), exchange_goal=1.0, processes=2)
+    scenario = protocol.Scenario("LoRA", 34, Layout(tensor=2), Model(parts=2, lora=8), times_exchange=True, processes=2)
     outcome = rehearse(scenario)
-    report = Report("rehearsal", ())
-    protocol.add_outcome(report, scenario, outcome)
+    protocol.report_outcome(scenario, outcome)
     assert outcome.wrong == []
-    assert 34 * 100 < outcome.costs["step"].traffic < 34 * protocol.MAX_STEP_BYTES / 1024
-    assert outcome.costs["first step"].traffic < protocol.MAX_STEP_BYTES
+    assert 34 * 100 < outcome.costs["step"].traffic < 34 * MAX_STEP_BYTES / 1024
+    assert outcome.costs["first step"].traffic < MAX_STEP_BYTES
     assert outcome.connections < 33
 
 

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 
 
 def test_compatibility_matrix_is_up_to_date(tmp_path: Path) -> None:
-    run_module("benchmarks.support", "--sample", folder=tmp_path)
+    run_module("tests.numerics.support", "--sample", folder=tmp_path)
 
 
 def test_two_networks_in_one_loss_match_on_any_rank_count(tmp_path: Path) -> None:

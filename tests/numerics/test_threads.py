@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from benchmarks.operators import Setting, compare_runs, run_setting
-from benchmarks.simulated_cores import confine_to_cores
 from service.settings import ROOT
+from tests.numerics.operator_table import Setting, compare_runs, run_setting
 from tests.numerics.runs import GPT
+from tests.numerics.simulated_cores import confine_to_cores
 
 pytestmark = pytest.mark.mindspore
 SPLIT_BY_CORES = ["operator batch matmul, transposed", "operator Conv2d same"]

@@ -1,7 +1,7 @@
 """Generates pretraining.json: run `.venv-torch/bin/python -m tests.numerics.finetune.generate_pretraining`.
 
 It holds transformers' losses on consecutive sequences of the tokens, and a summary of its initial weights. The
-load-balancing loss is megatron-core's, which `python -m benchmarks.pretrain --only formats` installs.
+load-balancing loss is megatron-core's, which `call_megatron` in tests/megatron_files.py installs.
 """
 
 import json
@@ -11,9 +11,9 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.peers.finetune_reference import load_model
-from benchmarks.peers.megatron_experts import sum_balancing_losses
-from benchmarks.peers.pretrain_reference import compute_cross_entropy, train_model
 from tests.numerics.finetune import pretraining
+from tests.numerics.finetune.megatron_experts import sum_balancing_losses
+from tests.numerics.finetune.pretrain_reference import compute_cross_entropy, train_model
 from tests.numerics.finetune.pretraining import BATCH, END_TOKEN, FOLDER, LENGTH, SCHEDULE
 
 
