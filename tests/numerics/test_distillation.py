@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from benchmarks.rollouts.gradients import RATES, TENSOR_TOLERANCE, TOLERANCE, measure_errors
 from service.settings import ROOT
 from tests.numerics.finetune.distillation import (
     FIXTURE,
@@ -16,6 +15,7 @@ from tests.numerics.finetune.distillation import (
     describe_fixed_step,
     write_teacher,
 )
+from tests.numerics.finetune.grpo_gradients import RATES, TENSOR_TOLERANCE, TOLERANCE, measure_errors
 from tests.numerics.finetune.preferences import FOLDER, write_model
 from tests.numerics.runs import train
 from tests.numerics.test_dpo import list_values

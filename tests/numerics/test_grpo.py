@@ -1,4 +1,4 @@
-"""GRPO with real ranks: compared with TRL (benchmarks/rollouts/gradients.py), and across layouts and faults."""
+"""GRPO with real ranks: compared with TRL (finetune/grpo_gradients.py), and across layouts and faults."""
 
 import json
 
@@ -6,11 +6,10 @@ import pytest
 from safetensors.numpy import load_file
 from tokenizers import Tokenizer
 
-from benchmarks.rollouts import gradients
-from benchmarks.rollouts.hashes import LAYOUTS, run_disturbed, run_undisturbed
-from benchmarks.rollouts.mismatch import MAX_MISMATCH, measure_mismatch
 from tests.fork_servers import SERVERS
+from tests.numerics.finetune import grpo_gradients as gradients
 from tests.numerics.finetune.rollouts import FAMILIES, describe_job
+from tests.numerics.rollout_runs import LAYOUTS, MAX_MISMATCH, measure_mismatch, run_disturbed, run_undisturbed
 from tests.numerics.runs import train
 from workers.common.local_spec import read_spec
 from workers.common.storage.folder import FolderStorage

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.emulated.elasticity import LAYOUTS, open_job, run_kills, run_rescales
 from tests.messages import has_code
+from tests.numerics.hccl_faults import LAYOUTS, open_job, run_kills, run_rescales
 from tests.unit.workers.test_hccl_records import PASS, SOFTWARE, SPEC
 from workers.common.local_spec import validate, work_of
 from workers.common.messages.reason import NOTHING, Reason, kinds_in

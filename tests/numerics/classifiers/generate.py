@@ -13,7 +13,7 @@ import transformers
 from PIL import Image
 from safetensors.torch import save_file
 
-from benchmarks.peers.classifier_logits import import_timm
+from tests.numerics.classifiers.reference import import_timm
 
 FOLDER = Path(__file__).parent
 EXAMPLES = Path(__file__).parents[3] / "examples"

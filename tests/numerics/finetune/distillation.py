@@ -9,7 +9,6 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 
 from benchmarks.peers.torch_run import run_torch
-from service.settings import ROOT
 from tests.numerics.finetune.preferences import ALPHABET, FOLDER, write_model
 from tests.numerics.finetune.rollouts import PROMPTS, describe_job
 from workers.common.storage.index import TensorSpec
@@ -68,6 +67,6 @@ if __name__ == "__main__":
         request = {"student": job["params"]["model"], "teacher": job["params"]["teacher"], "completions": fixed}
         request |= {"prompts": [each for each in PROMPTS[:4] for _ in range(job["params"]["group_size"])]}
         request |= {"temperature": TEMPERATURE, "stop_tokens": STOP_TOKENS, "gradients": f"{scratch}/gradients"}
-        script = str(ROOT / "benchmarks/peers/distillation_reference.py")
+        script = str(FOLDER / "reference_distillation.py")
         result = run_torch(script, 1, [json.dumps(request)], timedelta(minutes=10))
         save_file(load_file(request["gradients"]) | {"kl": np.array([result["kl"]])}, FIXTURE)

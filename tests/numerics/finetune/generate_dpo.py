@@ -13,8 +13,9 @@ from pyarrow import Table
 from transformers import PreTrainedTokenizerFast
 from trl import DPOConfig, DPOTrainer
 
-from benchmarks.peers.finetune_reference import create_optimizer, load_model
+from benchmarks.peers.finetune_reference import load_model
 from tests.numerics.finetune.preferences import CASES, FOLDER, PARAMS, STEPS, list_pairs, write_model
+from tests.numerics.finetune.reference_published import create_optimizer
 
 METRICS = {"eval_loss": "eval_loss", "eval_accuracy": "eval_rewards/accuracies", "eval_margin": "eval_rewards/margins"}
 

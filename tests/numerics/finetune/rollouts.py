@@ -1,4 +1,4 @@
-"""The tiny GRPO jobs that the tests share with `benchmarks.grpo`."""
+"""The tiny GRPO jobs that the tests share."""
 
 import json
 
