@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from benchmarks.rehearsing.long_job import Rehearsal, Size
-from benchmarks.rehearsing.simulated_service import simulating
+from benchmarks.studies.rehearsal.long_job import Rehearsal, Size
+from benchmarks.studies.rehearsal.simulated_service import simulating
 from service.control.state.membership import MAX_LOSSES_QUOTED
 
 SMALL = Size(40, 1200, 5, timedelta(seconds=1), ("checkpoint.keep_at=[300]", "checkpoint.keep=2"))

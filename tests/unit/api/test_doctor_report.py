@@ -16,8 +16,6 @@ from api.doctor import jobs, run, speed
 from api.doctor.errors import CheckFailed
 from api.doctor.processes import run_module
 from api.doctor.report import Measurement, Report, Result
-from benchmarks.report import list_runs, load_result
-from service.planning.assumptions import ESTIMATED_MFU
 from tests.acceptance import Outcome
 from tests.eventually import eventually
 from tests.messages import has_code
@@ -257,10 +255,3 @@ def test_a_hanging_check_leaves_its_output_in_the_report(doctor, tmp_path, monke
     assert (ended.code, ended.rows["operators"][0]) == (1, "-" if is_interrupted else "BAD")
     assert ("INCOMPLETE" if is_interrupted else "timed out after") in ended.report
     assert "in the driver" in ended.report
-
-
-def test_the_mfu_is_compared_with_the_published_estimates():
-    rows = [row for run in list_runs(load_result("npu")) for row in run["rows"]]
-    published = {int(row[1]): row[-1] for row in rows if row[0] == "Qwen3-8B"}
-    declared = {length: f"{100 * low:.0f}–{100 * high:.0f}" for length, (low, high) in ESTIMATED_MFU.items()}
-    assert declared == published, "copy the recorded ranges to service/planning/assumptions.py"

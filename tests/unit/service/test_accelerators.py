@@ -1,7 +1,7 @@
 """The accelerator cost model, compared with published results for large models."""
 
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import mean
 
@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
-from benchmarks.papers import peaks, recomputed, rows, steps
-from benchmarks.planner import GPT3, errors, on_a100, read
+from benchmarks.studies.planner.papers import peaks, recomputed, rows, steps
+from benchmarks.studies.planner.vtrain import GPT3, errors, fitted, on_a100, read
 from service.planning.accelerators import step_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
@@ -57,6 +57,11 @@ def test_gpt3_has_700_gigabytes_of_weights_in_single_precision_and_350_in_half()
 @pytest.mark.parametrize("name", ["single", "multi"])
 def test_step_times_are_within_eight_percent_of_measurements(name: str) -> None:
     assert mean(abs(factor - 1) for factor in errors(read(name), REACHED)) <= 0.08
+
+
+@pytest.mark.endurance
+def test_the_planner_uses_the_coefficients_that_fit_one_node() -> None:
+    assert asdict(REACHED) == pytest.approx(asdict(fitted(read("single"))), rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def write_word_tokenizer(folder, size):
 
 
 if __name__ == "__main__":
-    from benchmarks.peers.megatron_files import call_megatron
+    from tests.megatron_files import call_megatron
 
     documents = [[[*(int(word[1:]) for word in text.split()), 0]] for text in WORD_TEXTS]
     call_megatron({FOLDER / dtype: {"dtype": dtype, "documents": documents} for dtype in VOCABULARY_SIZES}, [])

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.rehearsing.tensors import Model, place_weights
+from benchmarks.studies.rehearsal.tensors import Model, place_weights
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.gather import gather_bytes
 from workers.collectives.reduce import create_all_reduce

@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.scheduling.product import Muster
-from benchmarks.scheduling.simulation import simulate
-from benchmarks.scheduling.workloads import Submission
+from benchmarks.studies.scheduler.product import Muster
+from benchmarks.studies.scheduler.simulation import simulate
+from benchmarks.studies.scheduler.workloads import Submission
 from service.control.scheduling.claims import claim_of
 from service.control.state.job import Phase, Snapshot, StepTime
 from tests.builders import at, capacity, host, job, live, spec

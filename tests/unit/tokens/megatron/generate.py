@@ -6,7 +6,7 @@ documents.json has the tokens that its reader returns for them.
 import json
 from pathlib import Path
 
-from benchmarks.peers.megatron_files import call_megatron
+from tests.megatron_files import call_megatron
 
 FOLDER = Path(__file__).parent
 END = 2

@@ -1,1 +1,0 @@
-"""The cluster simulation behind benchmarks.scheduler."""

@@ -1,0 +1,1 @@
+"""The levels of the rehearsal of a large job."""
