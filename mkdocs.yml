@@ -98,7 +98,6 @@ nav:
       - reference/compatibility.md
       - reference/upgrade-notes.md
       - performance.md
-      - performance-results.md
   - Contributing:
       - architecture.md
       - contributing/model-family.md
@@ -143,3 +142,4 @@ nav:
           - decisions/object-storage.md
           - decisions/ownership.md
           - decisions/dependencies.md
+          - decisions/benchmarks.md
