@@ -1,1 +1,1 @@
-"""Parts of benchmarks/npu.py: full-size models without weights, their traces, and estimates of their step time."""
+"""Jobs on emulated NPUs: full-size models without weights, their traces, and estimates of their step time."""

@@ -1,21 +1,21 @@
-"""A model's row in the NPU benchmark: its counts and estimates, extrapolated to all layers."""
+"""A model's counts and estimated MFU on the emulator, extrapolated to all its layers."""
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
-from statistics import mean
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
-from benchmarks.emulated.estimate import PEAK_FLOPS, estimate_seconds, list_assumptions
+import numpy as np
+
+from benchmarks.emulated.estimate import PEAK_FLOPS, Assumptions, estimate_seconds, list_assumptions
 from benchmarks.emulated.host import Workload, measure_host
 from benchmarks.emulated.models import Model
 from benchmarks.emulated.training import Run, train
-from benchmarks.report import Report, format_cell
-from workers.common.spec.model import JobFields
+from benchmarks.recipe_jobs import LORA_RANK, preview_job, write_records
+from workers.common.local_spec import validate
 
-COLUMNS = (
-    *("model", "tokens", "kernels per layer", "kernels per micro-batch", "synchronizations per micro-batch"),
-    *("synchronizations per step", "compiled kinds", "bf16 FLOPs, %", "host time per launch, µs"),
-    *("estimated step, s", "estimated MFU, %"),
-)
+CHAT_LENGTHS = range(64, 193)
 
 
 @dataclass(frozen=True)
@@ -23,18 +23,19 @@ class Measurement:
     """Runs of a model at two depths, or one with all its layers."""
 
     model: Model
-    length: int | range
+    sample_tokens: float
+    """The mean tokens of a sample, without padding."""
     runs: dict[int, Run]
 
     @property
-    def spec(self) -> JobFields:
-        """The spec of the deepest run."""
-        return self.runs[max(self.runs)].spec
+    def deepest(self) -> Run:
+        """The run with the most layers."""
+        return self.runs[max(self.runs)]
 
     @property
-    def sample_tokens(self) -> int:
-        """The mean tokens of a sample, without padding."""
-        return self.length if isinstance(self.length, int) else round(mean(self.length))
+    def step_tokens(self) -> float:
+        """The mean tokens of a step."""
+        return self.sample_tokens * self.deepest.spec.micro_batch_count * self.deepest.spec.shard_batch
 
     def count_per_layer(self, count: Callable[[Run], float]) -> float:
         """Return the increase of a figure with each layer."""
@@ -47,64 +48,46 @@ class Measurement:
         missing = self.model.layers - depth
         return count(self.runs[depth]) + (missing * self.count_per_layer(count) if missing else 0)
 
-    def compute_mfu(self, seconds: float) -> float:
-        """Return the model FLOPs utilization of a step, in percent. Frozen weights need no gradient."""
-        run = self.runs[max(self.runs)]
-        tokens = self.sample_tokens * run.spec.shards * run.spec.shard_batch
-        flops = (4 if run.spec.params["lora"] else 6) * self.model.active_parameters * tokens
-        return 100 * flops / (PEAK_FLOPS * len(run.traces) * seconds)
+    def estimate_mfu(self) -> tuple[float, float]:
+        """Return the pessimistic and the optimistic model FLOPs utilization, in percent."""
+        optimistic, pessimistic = list_assumptions(measure_host(Workload.of(self.deepest.spec)).launch_seconds)
+        return self._compute_mfu(pessimistic), self._compute_mfu(optimistic)
 
-
-@dataclass(frozen=True)
-class Counts:
-    """The figures of a measurement that have goals."""
-
-    kernels_per_layer: float | None
-    synchronizations: float
-    compiled: list[str]
-    bf16_percent: float
-    lowest_mfu: float
+    def _compute_mfu(self, assumed: Assumptions) -> float:
+        seconds = self.extrapolate(lambda run: estimate_seconds(run.steps, assumed))
+        per_weight = 4 if self.deepest.spec.params["lora"] else 6  # frozen weights need no gradient
+        flops = per_weight * self.model.active_parameters * self.step_tokens
+        return 100 * flops / (PEAK_FLOPS * len(self.deepest.traces) * seconds)
 
 
 def count_kernels(run: Run) -> int:
     """Return the launches of a micro-batch."""
-    return run.micro_batch.kernels.total()
+    return int(run.micro_batch.kernels.total())
 
 
-def measure(model: Model, length: int | range, ranks: int = 1, **settings: object) -> Measurement:
+def measure(model: Model, length: int, ranks: int = 1, **settings: Any) -> Measurement:
     """Train the model at its two depths."""
     runs = {depth: train(model.change(num_hidden_layers=depth), length, ranks, **settings) for depth in model.depths}
     return Measurement(model, length, runs)
 
 
-def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
-    """Add a measurement's row."""
-    extrapolate = measured.extrapolate
-    per_layer = measured.count_per_layer(count_kernels) if len(measured.runs) > 1 else None
-    synchronizations = extrapolate(lambda run: run.micro_batch.synchronizations)
-    compiled = sorted({kernel for run in measured.runs.values() for kernel in run.steps[0].compiled_kernels})
-    bf16 = (
-        100
-        * extrapolate(lambda run: run.steps[0].flops["bfloat16"])
-        / extrapolate(lambda run: run.steps[0].flops.total())
-    )
-    workload = Workload.of(measured.spec)
-    host = measure_host(workload)
-    report.figures[f"host time, {workload.name}"] = asdict(host)
-    optimistic, pessimistic = list_assumptions(host.launch_seconds)
-    fastest = extrapolate(lambda run: estimate_seconds(run.steps, optimistic))
-    slowest = extrapolate(lambda run: estimate_seconds(run.steps, pessimistic))
-    report.row(
-        name,
-        measured.sample_tokens * measured.spec.shard_batch,
-        "" if per_layer is None else per_layer,
-        round(extrapolate(count_kernels)),
-        round(synchronizations),
-        round(extrapolate(lambda run: run.steps[0].synchronizations)),
-        ", ".join(compiled) or "none",
-        bf16,
-        round(1e6 * host.launch_seconds),
-        f"{format_cell(fastest)}–{format_cell(slowest)}",
-        f"{measured.compute_mfu(slowest):.0f}–{measured.compute_mfu(fastest):.0f}",
-    )
-    return Counts(per_layer, synchronizations, compiled, bf16, measured.compute_mfu(slowest))
+def write_chats(folder: Path, model: Model, count: int) -> Path:
+    """Write records of random tokens, whose lengths are spread evenly over CHAT_LENGTHS. Return their file."""
+    rng = np.random.default_rng(0)
+    lengths = rng.permutation(np.linspace(min(CHAT_LENGTHS), max(CHAT_LENGTHS), count).round().astype(int))
+    records = [{"input_ids": rng.integers(0, model.config["vocab_size"], length).tolist()} for length in lengths]
+    return write_records(folder / "chats.jsonl", records)
+
+
+def measure_defaults(model: Model, data: Path, *options: str) -> Measurement:
+    """Train adapters at two depths, with the batches that `muster finetune` chooses for the whole model on one NPU."""
+    with TemporaryDirectory(prefix="muster-npu-") as scratch:
+        params = {"model": str(model.write(Path(scratch, "model"))), "data": str(data), "lora": LORA_RANK}
+        job = preview_job(params, "--device=npu", *options)
+    spec = validate(job["spec"])
+    chosen: dict[str, Any] = {"shards": spec.micro_batch_count, "shard_batch": spec.shard_batch}
+    chosen["recompute"] = spec.recompute
+    chosen["params"] = {name: value for name, value in spec.params.items() if name != "model"}
+    runs = {depth: train(model.change(num_hidden_layers=depth), data, **chosen) for depth in model.depths}
+    counts = job["preview"]["counts"]
+    return Measurement(model, counts["tokens"] / (counts["train_samples"] + counts["validation_samples"]), runs)

@@ -9,9 +9,9 @@ from statistics import median
 
 from benchmarks.emulated.estimate import count_host_launches
 from benchmarks.emulated.models import QWEN3
-from benchmarks.emulated.training import LORA_RANK, MICRO_BATCHES, Run, train
-from benchmarks.report import Report
-from service.planning.assumptions import LAYER_LAUNCH_SECONDS, TENSOR_LAUNCH_FACTOR
+from benchmarks.emulated.training import MICRO_BATCHES, Run, train
+from benchmarks.recipe_jobs import LORA_RANK
+from benchmarks.report import Json
 from tests.cann.traces import Trace
 from workers.common.spec.model import JobFields
 
@@ -22,9 +22,6 @@ NARROW = QWEN3.change(
 LENGTH = 16
 TIMED_STEPS = range(1, 4)
 """From 0. The first step fills MindSpore's caches."""
-MAX_RATIO = 1.5
-MAX_PLANNER_FACTOR = 2
-"""Hosts differ in speed by about this much."""
 
 
 @dataclass(frozen=True)
@@ -44,8 +41,8 @@ class Workload:
 
     @property
     def name(self) -> str:
-        """Its description in goals and figures."""
-        parts = "full" if self.is_full else "LoRA", self.recomputes and "recomputation"
+        """Its description in a table."""
+        parts = "full" if self.is_full else "LoRA", "recomputation" if self.recomputes else ""
         return ", ".join(filter(None, [*parts, self.sharding and f"{self.sharding} 2"]))
 
 
@@ -75,7 +72,7 @@ class Interval:
 @cache
 def measure_host(workload: Workload) -> HostTime:
     """Train the narrow model with all its layers, and time the first rank."""
-    settings = {"params": {"lora": 0 if workload.is_full else LORA_RANK}}
+    settings: Json = {"params": {"lora": 0 if workload.is_full else LORA_RANK}}
     settings |= {"recompute": "all"} if workload.recomputes else {}
     settings |= {"layout": {workload.sharding: 2}} if workload.sharding else {}
     with tempfile.TemporaryDirectory(prefix="muster-host-") as folder:
@@ -99,26 +96,3 @@ def _time_step(run: Run, intervals: list[Interval]) -> tuple[float, float, float
         per_launch[kind] = seconds[kind] / count_host_launches(Trace(events))
     job, bare = per_launch.values()
     return job, bare, job / bare, seconds["job"] / MICRO_BATCHES / NARROW.layers
-
-
-def report_host(report: Report) -> None:
-    """Judge the workloads of one rank, and the planner's launch times. Also time the other sections' workloads."""
-    for workload in (Workload(is_full, recomputes) for is_full in (False, True) for recomputes in (False, True)):
-        found = measure_host(workload)
-        times = f"{1e6 * found.launch_seconds:.0f} and {1e6 * found.bare_seconds:.0f} µs"
-        report.goal(
-            f"{workload.name}: host CPU time per launch at most {MAX_RATIO} × a bare operator's",
-            f"{found.ratio:.2f}; {times}, and {1e3 * found.layer_seconds:.1f} ms per layer",
-            found.ratio <= MAX_RATIO,
-        )
-    measure_host(Workload(is_full=True, sharding="weights"))
-    layer_seconds = measure_host(Workload(is_full=True, recomputes=True)).layer_seconds
-    tensor_factor = measure_host(Workload(sharding="tensor")).layer_seconds / measure_host(Workload()).layer_seconds
-    _report_assumption(report, "host time per layer, in ms,", 1e3 * LAYER_LAUNCH_SECONDS, 1e3 * layer_seconds)
-    _report_assumption(report, "factor for tensor parallelism", TENSOR_LAUNCH_FACTOR, tensor_factor)
-
-
-def _report_assumption(report: Report, name: str, assumed: float, measured: float) -> None:
-    text = f"the planner's {name} within a factor of {MAX_PLANNER_FACTOR} of the measured one"
-    is_met = 1 / MAX_PLANNER_FACTOR <= assumed / measured <= MAX_PLANNER_FACTOR
-    report.goal(text, f"{assumed:.3g} and {measured:.3g}", is_met)

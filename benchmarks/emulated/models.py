@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from math import prod
 from pathlib import Path
 
-from benchmarks.finetuning.generated import list_shapes
+from benchmarks.generated_models import list_shapes
 from benchmarks.report import Json
 from workers.common.storage.index import TensorSpec, build_header
 
@@ -27,7 +27,7 @@ class Model:
     @property
     def layers(self) -> int:
         """The number of layers."""
-        return self.config["num_hidden_layers"]
+        return int(self.config["num_hidden_layers"])
 
     @property
     def weight_bytes(self) -> int:

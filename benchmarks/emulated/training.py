@@ -1,12 +1,11 @@
 """Fine-tuning jobs on an emulated node in the shapes-only mode, and the steps and micro-batches in their traces."""
 
-import json
 import os
 import shutil
 import tempfile
 import time
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from unittest.mock import patch
 
@@ -14,8 +13,9 @@ import msgspec
 import numpy as np
 
 from benchmarks.emulated.models import Model
-from benchmarks.finetuning.workload import PROGRAM
+from benchmarks.recipe_jobs import LORA_RANK
 from benchmarks.report import Json
+from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.cann.traces import Trace
 from workers.common.local_spec import read_spec
@@ -25,13 +25,14 @@ from workers.common.storage.lineage import survey_key
 from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import MemoryBudget
 from workers.local import LocalRank, LocalRun
+from workers.recipes.finetune import FOLDER
 
 DEVICE_BYTES = 64e9
 STEPS = 3
 MEASURED_STEP = 2
 MICRO_BATCHES = 4
 """For each data-parallel rank, as in the recipe's default batch."""
-LORA_RANK = 8
+HOST_PROBE = ROOT / "benchmarks" / "programs" / "host_probe" / "host_probe.py"
 UPDATE_KERNEL = "aclnnApplyAdamWV2"
 SHARED_PLACEHOLDERS = """
 import workers.compute.blocks.memory as memory
@@ -91,26 +92,22 @@ class ShapesOnlyRun(LocalRun):
         self._memory = MemoryBudget(ranks=ranks, node_ranks=1)
 
 
-def write_tokens(folder: Path, model: Model, length: int | range, samples: int) -> Path:
-    """Write sequences of random tokens. With a range of lengths, they are separate records, as chats are."""
-    rng = np.random.default_rng(0)
-    draw = partial(rng.integers, 0, model.config["vocab_size"], dtype=np.int32)
-    if isinstance(length, int):
-        np.save(folder / "tokens.npy", draw(samples * (length + 1)))
-        return folder / "tokens.npy"
-    records = ({"input_ids": draw(count + 1).tolist()} for count in rng.choice(length, samples))
-    (folder / "tokens.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records), encoding="utf-8")
-    return folder / "tokens.jsonl"
+def write_tokens(folder: Path, model: Model, length: int, samples: int) -> Path:
+    """Write sequences of random tokens, and return their file."""
+    tokens = np.random.default_rng(0).integers(0, model.config["vocab_size"], samples * (length + 1), np.int32)
+    np.save(folder / "tokens.npy", tokens)
+    return folder / "tokens.npy"
 
 
-def build_spec(folder: Path, model: Model, length: int | range, ranks: int, settings: Json) -> Json:
-    """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
+def build_spec(folder: Path, model: Model, data: int | Path, ranks: int, settings: Json) -> Json:
+    """Write the model, and return the changes to the recipe's spec. `data` is a file or a length of random samples."""
     layout = settings.get("layout", {})
     batch = ranks // layout.get("tensor", 1) // layout.get("stages", 1) * MICRO_BATCHES
     samples = settings["steps"] * settings.get("shards", batch) * settings.get("shard_batch", 1)
-    params = {"model": str(model.write(folder / "model")), "data": str(write_tokens(folder, model, length, samples))}
+    path = write_tokens(folder, model, data, samples) if isinstance(data, int) else data
+    params: Json = {"model": str(model.write(folder / "model")), "data": str(path)}
     params |= {"lora": LORA_RANK, "validation": 0, "parts": layout.get("tensor", 1)}
-    params |= {"length": length} if isinstance(length, int) else {}
+    params |= {"length": data} if isinstance(data, int) else {}
     spec = {"resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch, "transport": "hccl"}
     # Skipped kernels have no values for the conformance check to compare.
     spec |= {"epochs": None, "eval_on_start": False, "conformance": "off"}
@@ -119,7 +116,7 @@ def build_spec(folder: Path, model: Model, length: int | range, ranks: int, sett
 
 def train(  # noqa: PLR0913
     model: Model,
-    length: int | range,
+    data: int | Path,
     ranks: int = 1,
     *,
     finishes: bool = False,
@@ -135,12 +132,12 @@ def train(  # noqa: PLR0913
     with tempfile.TemporaryDirectory(prefix="muster-npu-") as scratch:
         folder = Path(scratch)
         node = create_node(folder, ranks, memory_gib=DEVICE_BYTES / 2**30, shapes_only=True)
-        spec = read_spec(PROGRAM) | build_spec(folder, model, length, ranks, settings)
-        code = shutil.copytree(PROGRAM, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
+        spec = read_spec(FOLDER) | build_spec(folder, model, data, ranks, settings)
+        code = shutil.copytree(FOLDER, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
         with (code / "program.py").open("a", encoding="utf-8") as file:
             file.write(SHARED_PLACEHOLDERS)
             if timings:
-                shutil.copy(Path(__file__).with_name("host_probe.py"), code)
+                shutil.copy(HOST_PROBE, code)
                 file.write(f"import_module('.host_probe', __name__).install({timings!r})\n")
         with patch.dict(os.environ, node.variables):
             run = ShapesOnlyRun(spec, code, ranks, folder / "scratch")
@@ -173,7 +170,7 @@ def _has_ended(rank: LocalRank, last_step: int) -> bool:
 
 def find_updates(trace: Trace) -> list[int]:
     """Return the index after each optimizer update. Matrix products separate the updates."""
-    ends = []
+    ends = list[int]()
     is_separate = True
     for index, event in enumerate(trace.events):
         if event.call and event.call.name == UPDATE_KERNEL:

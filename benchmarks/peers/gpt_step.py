@@ -6,6 +6,7 @@ Launched by torch_run with one process per rank, over Gloo. Rank 0 writes one JS
 import argparse
 import json
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
@@ -15,6 +16,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
+from benchmarks.peers.torch_process import read_peak_bytes
+
 CONTEXT = 128
 WIDTH = 256
 HEADS = 4
@@ -23,7 +26,7 @@ LETTERS = 96
 BATCH = 8
 
 
-class Attention(nn.Module):
+class Attention(nn.Module):  # type: ignore[misc]
     """Causal attention."""
 
     def __init__(self) -> None:
@@ -41,7 +44,7 @@ class Attention(nn.Module):
         return self.out(seen.transpose(1, 2).reshape(len(x), CONTEXT, -1))
 
 
-class Block(nn.Module):
+class Block(nn.Module):  # type: ignore[misc]
     """Attention and a feed-forward layer."""
 
     def __init__(self) -> None:
@@ -59,7 +62,7 @@ class Block(nn.Module):
         return x + self.down(self.gelu(self.up(self.norm2(x))))
 
 
-class Embed(nn.Module):
+class Embed(nn.Module):  # type: ignore[misc]
     """Token and position embeddings."""
 
     def __init__(self) -> None:
@@ -77,7 +80,7 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(logits.reshape(-1, LETTERS), targets.reshape(-1))
 
 
-def whole(cells: list[nn.Module], count: int, ranks: int) -> "tuple[nn.Module, object]":
+def whole(cells: list[nn.Module], count: int, ranks: int) -> tuple[nn.Module, Callable[..., None]]:
     """Return the model and a step function over `count` micro-batches, tensor parallel if `ranks` > 1."""
     network = nn.Sequential(*cells)
     if ranks > 1:
@@ -100,7 +103,7 @@ def whole(cells: list[nn.Module], count: int, ranks: int) -> "tuple[nn.Module, o
     return network, step
 
 
-def staged(cells: list[nn.Module], count: int, ranks: int, rank: int) -> "tuple[nn.Module, object]":
+def staged(cells: list[nn.Module], count: int, ranks: int, rank: int) -> tuple[nn.Module, Callable[..., None]]:
     """Return this rank's pipeline stage and step function."""
     border = [0, 1 + BLOCKS // 2, len(cells)]
     network = nn.Sequential(*cells[border[rank] : border[rank + 1]])
@@ -145,7 +148,7 @@ def main() -> None:
         optimizer.step()
         seconds.append(time.perf_counter() - began)
     if chosen.rank == 0:
-        chosen.out.write_text(json.dumps({"torch": torch.__version__, "seconds": seconds[2:]}), encoding="utf-8")
+        chosen.out.write_text(json.dumps({"seconds": seconds, "peak_bytes": read_peak_bytes()}), encoding="utf-8")
     dist.barrier()
 
 

@@ -4,7 +4,8 @@ PyTorch is not a dependency of Muster, so it is installed in a separate virtual 
 installation must not overlap with a measurement.
 
 PyTorch's BLAS, MKL, selects slower kernels on AMD CPUs than on Intel CPUs with the same instructions. Every script
-therefore runs with MKL's vendor check overridden. See docs/performance.md for the settings that do not help.
+therefore runs with MKL's vendor check overridden. On an AMD EPYC, that saves 16% of a training step's CPU time, while
+MKL_DEBUG_CPU_TYPE, MKL_ENABLE_INSTRUCTIONS, MKL_CBWR and oneDNN's linear operator do not help.
 """
 
 import atexit
@@ -20,15 +21,19 @@ from collections.abc import Sequence
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from service.settings import ROOT
 from workers.host.packages.pip_config import option_lines, read_settings, uv_environment
 
+Heap = Literal["default", "kept", "huge pages"]
+"""Whether glibc keeps freed memory, and then also uses huge pages, as Muster's ranks do."""
+PEERS = Path(__file__).parent
+TIMEOUT = timedelta(minutes=20)
 VENV = ROOT / ".venv-torch"
 FOR_EXPORTS = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
 """Enough to load an export and to compute gradients, as `make test-mechanisms` does."""
-WANTED = (*FOR_EXPORTS, "trl==1.20.0", "datasets==5.2.0", "pyarrow==24.0.0", "optuna==5.1.0")
+WANTED = (*FOR_EXPORTS, "trl==1.20.0", "datasets==5.2.0", "pyarrow==24.0.0")
 WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
 """timm would install torchvision, which does not import beside a CPU build of PyTorch."""
 INTERPRETER = VENV / "bin" / "python"
@@ -85,9 +90,15 @@ def build_vendor_override() -> Path:
     return library
 
 
+def prepare_torch() -> None:
+    """Install and compile what a PyTorch process needs, so that its start can be timed."""
+    python()
+    build_vendor_override()
+
+
 def create_environment() -> dict[str, str]:
     """Return the environment variables of a PyTorch process."""
-    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
     environment["LD_PRELOAD"] = f"{build_vendor_override()} {environment.get('LD_PRELOAD', '')}".strip()
     return environment
 
@@ -115,3 +126,11 @@ def run_torch(script: str, ranks: int, args: Sequence[str], limit: timedelta, **
             raise RuntimeError(f"{script} on {ranks} ranks failed: {' '.join(errors)[-2000:]}")
         found: dict[str, Any] = json.loads((folder / "out.json").read_text(encoding="utf-8"))
         return found
+
+
+def call_torch(script: Path, *calls: Sequence[object], threads: int = 1, heap: Heap = "default") -> list[Any]:
+    """Call the functions that a script serves, in one process. A call is a name followed by its arguments."""
+    arguments = [f"--calls={json.dumps(calls, default=str)}", f"--threads={threads}"]
+    arguments += [] if heap == "default" else ["--keep-heap"]
+    variables = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"} if heap == "huge pages" else {}
+    return list(run_torch(str(script), 1, arguments, TIMEOUT, **variables)["results"])

@@ -1,4 +1,4 @@
-"""The assumed speeds of an Ascend 910B2 server, which the planner and the estimates of `benchmarks.npu` share.
+"""The assumed speeds of an Ascend 910B2 server, which the planner and `benchmarks.studies.npu` share.
 
 None was measured on hardware. `muster doctor --device npu` reports its measurements beside them. The peak FLOP/s and
 the memory bandwidth are the `910B` entry of devices.json. Each range is (lowest, highest).
@@ -7,7 +7,7 @@ the memory bandwidth are the `910B` entry of devices.json. Each range is (lowest
 from typing import Final
 
 ESTIMATED_MFU: Final = {1024: (0.14, 0.16), 4096: (0.33, 0.46)}
-"""What `benchmarks.npu` estimates for Qwen3-8B with LoRA, by the tokens of a micro-batch of one sequence."""
+"""What `benchmarks.studies.npu` estimates for Qwen3-8B with LoRA, by the tokens of a micro-batch of one sequence."""
 HOST_BYTES_PER_SECOND: Final = 20e9
 """Between a device and its host, in each direction."""
 LINK_BYTES_PER_SECOND: Final = 28e9
@@ -19,6 +19,6 @@ LAUNCH_SECONDS: Final = 20e-6, 40e-6
 CANN_LAUNCH_SECONDS: Final = 0.0, 20e-6
 """What CANN's tiling and launch add to the host's time that the emulator shows. Another thread may hide all of it."""
 LAYER_LAUNCH_SECONDS: Final = 20e-3
-"""The host's time for a layer of the recipe and one micro-batch, with recomputation. `benchmarks.npu` checks it."""
+"""The host's time for a layer of the recipe and one micro-batch, with recomputation. The NPU study times it."""
 TENSOR_LAUNCH_FACTOR: Final = 1.8
-"""By which tensor parallelism multiplies that time, on the emulator. `benchmarks.npu` checks it too."""
+"""By which tensor parallelism multiplies that time, on the emulator. The NPU study times it too."""

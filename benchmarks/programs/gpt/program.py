@@ -1,4 +1,4 @@
-"""The GPT of benchmarks.layouts: 4 blocks, hidden size 256, 4 heads and sequence length 128."""
+"""The scoreboard's GPT: 4 blocks, hidden size 256, 4 heads and sequence length 128."""
 
 
 import numpy as np
@@ -64,10 +64,10 @@ def loss(logits, targets):
 
 
 def build(ctx):
-    cells, parts = [Embed()], ctx.params.get("parts", PARTS)  # fewer partitions simulate one tensor-parallel rank
+    cells = [Embed()]
     for _ in range(BLOCKS):
         for part in (lambda: Attention(HEADS // PARTS), feed):
-            cells.append(Half(ctx.Sum([part() for _ in range(parts)]) if parts else nn.Identity()))
+            cells.append(Half(ctx.Sum([part() for _ in range(PARTS)])))
     cells.append(nn.SequentialCell(nn.LayerNorm((WIDTH,)), nn.Dense(WIDTH, LETTERS, has_bias=False)))
     codes = np.random.default_rng(3).integers(0, LETTERS, (512, CONTEXT)).astype(np.int32)
     return ctx.Program(

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks.rollouts.frequencies import MIN_P_VALUE, compare_frequencies, sample_rows
+from tests.unit.workers.token_frequencies import MIN_P_VALUE, compare_frequencies, sample_rows
 from workers.common.errors import ProgramError
 from workers.data.rollouts import choose_batch_size, create_rollouts
 from workers.numerics.sampling import Sampling

@@ -1,6 +1,6 @@
 """The operators of the decoder's layers, each in its plain form and, where that is slow, in a form for CPUs.
 
-MindSpore's CPU kernels are slow for most broadcasts and transposes. `benchmarks.long_context` times both forms.
+MindSpore's CPU kernels are slow for most broadcasts and transposes.
 RoPE's matrix product and SwiGLU's gradient gain no speed: the first also expresses partial RoPE, and the second
 determines the rounding, and so the hashes of existing jobs.
 """
