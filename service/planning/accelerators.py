@@ -1,6 +1,6 @@
 """Analytical step-time model for transformers on accelerators.
 
-Uses datasheet peak rates, with efficiency factors fitted to public single-node measurements (benchmarks/planner.py).
+Uses datasheet peak rates, with factors fitted to public single-node measurements (benchmarks/studies/planner).
 Devices communicate over their direct links, or through the host (host_path.py).
 """
 

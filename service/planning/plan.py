@@ -25,7 +25,7 @@ from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, build_sta
 from service.planning.transformer import Transformer
 
 REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
-"""Efficiency factors fitted by `python -m benchmarks.planner`."""
+"""Efficiency factors fitted by `python -m benchmarks.studies.planner`."""
 USABLE_MEMORY_SHARE = 0.9
 """Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
 SOLE_COPY_PENALTY = 1.05

@@ -66,7 +66,7 @@ def chromium() -> Iterator[Browser]:
     The headless shell is Playwright's default. The full browser would also render a window for each context.
     """
     path = shutil.which("chromium-headless-shell")
-    assert path is not None, "`make test` installs deploy/apt.txt"
+    assert path is not None, "`make system` installs deploy/apt.txt"
     expect.set_options(timeout=EXPECT_TIMEOUT_MS)
     with TemporaryDirectory() as folder, sync_playwright() as playwright:
         library = f"{folder}/no_netlink.so"

@@ -1,4 +1,4 @@
-"""A branch on a real service, with token files in S3. `python -m benchmarks.pretrain` runs more combinations."""
+"""A branch on a real service, with token files in S3."""
 
 import numpy as np
 import pytest

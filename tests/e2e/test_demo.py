@@ -10,13 +10,13 @@ import pytest
 from benchmarks.demo_plot import KILL, draw_demo
 from service.settings import ROOT
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.demo]
 
 
 def test_the_demo_kills_a_rank_rescales_twice_and_keeps_the_weights(tmp_path):
     record = tmp_path / "demo.json"
     environment = os.environ | {"MAKEFLAGS": "", "COLUMNS": "200", "DEMO_RECORD": str(record)}
-    command = ["make", "--assume-old=setup", "demo"]  # other tests are using the environment
+    command = ["make", "--assume-old=runtime", "demo"]  # other tests are using the environment
     ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     output = ended.stdout
     assert ended.returncode == 0, output + ended.stderr

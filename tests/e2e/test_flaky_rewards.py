@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.rollouts.flaky import run_flaky_job
+from tests.e2e.flaky_rewards import run_flaky_job
 from tests.eventually import eventually
 from tests.messages import has_code
 
