@@ -1,6 +1,6 @@
-"""Benchmarks of Muster and its peers. Run one with `python -m benchmarks.NAME [--check] [--full]`."""
+"""The scoreboard (`python -m benchmarks`), and the studies that decision pages cite."""
 
 import os
 
-# The benchmarks measure training, with which the one-time conformance check would compete. It has its own benchmark.
+# The benchmarks measure training, with which the one-time conformance check would compete.
 os.environ.setdefault("MUSTER_CONFORMANCE", "off")

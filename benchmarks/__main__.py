@@ -104,7 +104,7 @@ def main(arguments: Sequence[str]) -> int:
     print(f"The run took {record.seconds / 60:.1f} minutes. Failed rows: {', '.join(failed) or 'none'}.")
     if not options.rows and options.release == LAST_RELEASE:
         save_record(record)
-        publish.write_tables()
+        publish.write_files(publish.render_pages(record))
     return int(bool(failed))
 
 

@@ -1,11 +1,11 @@
 """The README's picture: the losses and ranks of the demo's two jobs, as SVG text that depends only on their record."""
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.plots import BLUE, list_ticks
 from benchmarks.report import Json
 
 DEMO_RUN = Path(__file__).with_name("demo_run.json")
@@ -16,6 +16,7 @@ HEIGHT = 424
 ZOOM = 1.25
 LEFT = 56
 RIGHT = 460
+BLUE = "#3b75af"
 SAND = "#f3c98b"
 RED = "#c62828"
 GREEN = "#1b7a3d"
@@ -66,6 +67,13 @@ class Panel:
             yield f'<text x="{LEFT - 7}" y="{self.y(tick) + 5:g}" text-anchor="end">{tick:g}</text>'
         middle = (self.top + self.bottom) // 2
         yield f'<text transform="translate(20 {middle}) rotate(-90)" text-anchor="middle">{label}</text>'
+
+
+def list_ticks(highest: float) -> list[float]:
+    """Return at most seven round values that cover zero to `highest`."""
+    power = 10.0 ** math.floor(math.log10(highest / 6))
+    step = next(factor * power for factor in (1, 2, 5, 10) if 6 * factor * power >= highest)
+    return [index * step for index in range(math.ceil(highest / step) + 1)]
 
 
 def list_rank_corners(run: Json, steps: int) -> list[tuple[float, float]]:

@@ -46,5 +46,9 @@ def describe_origin() -> Origin:
 def format_origin(origin: Origin) -> str:
     """Name a run's commit, date and machine."""
     changes = " with uncommitted changes" if origin.is_dirty else ""
-    cpu = re.sub(r"\((R|TM)\)| (CPU|Processor)\b", "", origin.cpu)
-    return f"Commit {origin.commit}{changes}, {origin.date}, {cpu}, {origin.cores} cores"
+    return f"Commit {origin.commit}{changes}, {origin.date}, {shorten_cpu(origin.cpu)}, {origin.cores} cores"
+
+
+def shorten_cpu(model: str) -> str:
+    """Return a CPU's model name without trademark signs and filler words."""
+    return re.sub(r"\((R|TM)\)| (CPU|Processor)\b| @", "", model)

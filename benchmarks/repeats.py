@@ -7,11 +7,6 @@ Key = TypeVar("Key")
 Result = TypeVar("Result")
 
 
-def count_rounds(is_full: bool) -> int:
-    """Return the number of runs behind a compared figure."""
-    return 5 if is_full else 3
-
-
 def alternate(runs: Mapping[Key, Callable[[], Result]], rounds: int) -> dict[Key, list[Result]]:
     """Call each run once per round, in reverse order in every other round. Return the results by key."""
     results = {key: list[Result]() for key in runs}

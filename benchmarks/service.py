@@ -12,19 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from api.client import Client
-from service.install.commands import SERVICE
-from service.settings import ROOT, service_mark
+from service.settings import ROOT
 from tests.migrations.releases import extract_release
-from tests.service_fixture import processes_of
 from workers.common.local_spec import read_spec
-from workers.host.process import marked
 
 MLP = ROOT / "benchmarks" / "programs" / "mlp"
 DIGITS = ROOT / "examples" / "digits"
-GPT = ROOT / "examples" / "topics_gpt"
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that abort a benchmark: Ctrl-C, `timeout` or `kill`, and a closed terminal."""
 THIS_TREE = "this tree"
@@ -56,21 +50,6 @@ class Service:
             raise RuntimeError(ended["reason"])
         return self.client.rows(job, "generations")[-1]
 
-    def controller(self) -> psutil.Process:
-        """The controller's process."""
-        return processes_of(self.home, "controller")[0]
-
-    def cpu_seconds(self) -> dict[int, float]:
-        """Return CPU seconds by PID for all service processes, including Ray and hosts but not ranks."""
-        found = {}
-        for process in marked(service_mark(self.home), name=SERVICE):
-            try:
-                times = process.cpu_times()
-            except psutil.Error:
-                continue
-            found[process.pid] = times.user + times.system
-        return found
-
 
 def environment_of(code: Path) -> dict[str, str]:
     """Return the environment that a program's job.yaml asks for; empty when it has none."""
@@ -93,15 +72,28 @@ def running(cpus: int, tree: Path = ROOT) -> Iterator[Service]:
 
 
 @contextmanager
-def running_releases(commits: Mapping[str, str]) -> Iterator[dict[str, Service]]:
+def running_releases(commits: Mapping[str, str], cpus: int = 4) -> Iterator[dict[str, Service]]:
     """Start the service of THIS_TREE, and that of each named commit. Yield them by name."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="muster-release-")))
-        trees = {THIS_TREE: ROOT} | {name: extract_release(commit, folder) for name, commit in commits.items()}
-        for tree in trees.values():
-            for package in ("service", "workers"):  # otherwise, the first job would wait for the compiler
-                compileall.compile_dir(tree / package, quiet=2)
-        yield {name: stack.enter_context(running(cpus=4, tree=tree)) for name, tree in trees.items()}
+        trees = prepare_trees(commits, folder)
+        yield {name: stack.enter_context(running(cpus, tree)) for name, tree in trees.items()}
+
+
+def prepare_trees(commits: Mapping[str, str], folder: Path) -> dict[str, Path]:
+    """Extract the named commits into a folder. Return THIS_TREE's root, and then theirs, by name."""
+    trees = {THIS_TREE: ROOT} | {name: extract_release(commit, folder) for name, commit in commits.items()}
+    for tree in trees.values():
+        for package in ("service", "workers"):  # otherwise, the first job would wait for the compiler
+            compileall.compile_dir(tree / package, quiet=2)
+    return trees
+
+
+def run_in_tree(tree: Path, script: str, *arguments: str) -> str:
+    """Run a script that imports Muster from a source tree, and return its standard output."""
+    command = [sys.executable, "-P", script, *arguments]
+    environment = os.environ | {"PYTHONPATH": str(tree)}
+    return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 @contextmanager

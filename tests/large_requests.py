@@ -1,4 +1,4 @@
-"""The largest and most malformed bodies for each route, shared by the tests and by `benchmarks.api`.
+"""The largest and most malformed bodies for each route.
 
 Cases are generated from the OpenAPI schema, so they cover new fields. A new route needs an entry in `list_routes`.
 """
@@ -50,7 +50,7 @@ SLOW_FIELDS = {
     ("backoff", "mapping of lists"),
     ("data", "list of mappings"),
 }
-"""The fields and kinds of values that were slowest with `Selection.ALL`."""
+"""The fields and kinds of values that take the API longest."""
 
 
 class Selection(Enum):
@@ -60,7 +60,6 @@ class Selection(Enum):
     """Bodies that are just large enough to show an unbounded response."""
     SLOWEST = auto()
     """Full-size bodies, with only the slowest of those that exceed a limit or alter a single field."""
-    ALL = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,13 +153,12 @@ def is_bounded(case: Case, response: httpx.Response) -> bool:
 def list_cases(operator: httpx.Client, name: str, route: Route, selection: Selection) -> Iterator[Case]:
     """Yield a route's cases."""
     is_full = selection is not Selection.SMALL
-    is_all = selection is Selection.ALL
     if route.base is not None:
         fields = _list_fields(_get_schema(operator), name)
-        yield from _vary_body(route.base, [path[0] for path in fields if len(path) == 1], is_full)
+        yield from _vary_body(route.base, fields, is_full)
         if is_full:
-            yield from (case for case in list_oversized() if is_all or case.name in SLOW_OVERSIZED)
-            yield from _vary_fields(route.base, fields, is_all)
+            yield from (case for case in list_oversized() if case.name in SLOW_OVERSIZED)
+            yield from _vary_fields(route.base, fields)
     yield from _list_route_cases(operator, name, route, is_full)
 
 
@@ -231,20 +229,14 @@ def _get_schema(operator: httpx.Client) -> Json:
     return dict(operator.get("/v1/openapi.json").json())
 
 
-def _list_fields(openapi: Json, name: str) -> list[tuple[str, ...]]:
-    """Return the path of each field of a route's body, and of the fields of its sections."""
-
-    def get_properties(schema: Json) -> Json:
-        schema = schema.get("anyOf", [schema])[0] if "properties" not in schema else schema
-        if "$ref" in schema:
-            schema = openapi["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
-        return dict(schema.get("properties", {}))
-
+def _list_fields(openapi: Json, name: str) -> list[str]:
+    """Return the fields of a route's body."""
     method, path = name.split()
-    fields = get_properties(
-        openapi["paths"][path][method.lower()]["requestBody"]["content"]["application/json"]["schema"]
-    )
-    return [(outer, *inner) for outer, schema in fields.items() for inner in ((), *zip(get_properties(schema)))]
+    schema = openapi["paths"][path][method.lower()]["requestBody"]["content"]["application/json"]["schema"]
+    schema = schema.get("anyOf", [schema])[0] if "properties" not in schema else schema
+    if "$ref" in schema:
+        schema = openapi["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+    return list(schema.get("properties", {}))
 
 
 def _list_values(count: int, length: int) -> Json:
@@ -280,13 +272,12 @@ def _vary_body(base: Json, names: list[str], is_full: bool) -> Iterator[Case]:
             yield _encode(f"all fields: {kind}", dict.fromkeys(names, value))
 
 
-def _vary_fields(base: Json, fields: list[tuple[str, ...]], is_all: bool) -> Iterator[Case]:
+def _vary_fields(base: Json, fields: list[str]) -> Iterator[Case]:
     """Yield bodies with a bad value in one field."""
     for kind, value in _list_values(COUNT, LONG).items():
-        for name, *inner in fields:
-            if is_all or (not inner and (name, kind) in SLOW_FIELDS):
-                changes = {name: {inner[0]: value} if inner else value}
-                yield _encode(f"{'.'.join([name, *inner])}: {kind}", base | changes)
+        for name in fields:
+            if (name, kind) in SLOW_FIELDS:
+                yield _encode(f"{name}: {kind}", base | {name: value})
 
 
 def _list_specs(is_full: bool) -> Iterator[tuple[str, Json]]:

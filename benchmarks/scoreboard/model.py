@@ -57,4 +57,4 @@ class Result:
     details: Mapping[str, float] = field(default_factory=dict)
     """Further figures to print and record. Each key names its unit."""
     crash: str = ""
-    """Why the measurement yielded no figures. The runner sets it."""
+    """Why the measurement yielded no figures."""

@@ -21,7 +21,7 @@ import psutil
 
 from benchmarks.scoreboard.model import Request, Result
 from service.settings import ROOT
-from workers.host.process import marked
+from workers.host.process import kill_marked, marked
 
 MARK = "SCOREBOARD_MEASUREMENT"
 RESULTS = "results.jsonl"
@@ -76,12 +76,12 @@ def start_child(folder: Path, *arguments: str) -> Iterator[subprocess.Popen[byte
 
 def follow_results(child: subprocess.Popen[bytes], path: Path) -> Iterator[Result]:
     """Yield the results that the child appends to a file, until it exits or times out."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    start = time.monotonic()
     count = 0
     is_running = True
     while is_running:
         time.sleep(POLL_SECONDS)
-        is_running = child.poll() is None and time.monotonic() < deadline
+        is_running = child.poll() is None and time.monotonic() - start < TIMEOUT_SECONDS
         lines = path.read_text("utf-8").split("\n")[count:-1]
         count += len(lines)
         yield from (Result(**json.loads(line)) for line in lines)
@@ -89,14 +89,13 @@ def follow_results(child: subprocess.Popen[bytes], path: Path) -> Iterator[Resul
 
 def kill_leftovers(mark: str) -> None:
     """Kill the processes that have a measurement's mark, and their descendants, which may lack it."""
-    while processes := marked(mark, name=MARK):
-        for process in list(processes):
-            with suppress(psutil.NoSuchProcess):
-                processes += process.children(recursive=True)
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-        time.sleep(POLL_SECONDS)
+    for process in marked(mark, name=MARK):
+        with suppress(psutil.NoSuchProcess):
+            for descendant in process.children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    descendant.kill()
+    if not kill_marked(mark, name=MARK):
+        print(f"Some processes with {MARK}={mark} could not be killed, and may disturb later rows.", file=sys.stderr)
 
 
 def write_results(folder: str, module: str, release: str, commit: str, *rows: str) -> None:

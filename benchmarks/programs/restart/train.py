@@ -1,7 +1,8 @@
-"""A plain MindSpore script that logs the completion time of each step: `train.py FILE`."""
+"""A plain MindSpore script that logs the end time, number and weights digest of each step: `train.py FILE`."""
 
 import sys
 import time
+import zlib
 
 import mindspore as ms
 import mindspore.dataset as ds
@@ -18,8 +19,10 @@ ms.set_seed(1)
 class Clock(train.Callback):
     def on_train_step_end(self, run_context):
         if get_rank() == 0:
+            step = run_context.original_args().cur_step_num
+            digest = zlib.crc32(b"".join(weight.asnumpy().tobytes() for weight in network.trainable_params()))
             with open(sys.argv[1], "a") as file:
-                file.write(f"{time.time()}\n")
+                file.write(f"{time.time()} {step} {digest:08x}\n")
         time.sleep(0.05)
 
 

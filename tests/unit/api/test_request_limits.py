@@ -1,7 +1,4 @@
-"""Every body gets a bounded response, and one beyond a limit gets a refusal that names the limit.
-
-`benchmarks.api` measures the response times.
-"""
+"""Every body gets a bounded response, and one beyond a limit gets a refusal that names the limit."""
 
 import ast
 import json
@@ -42,11 +39,21 @@ def nest(depth):
 
 @pytest.mark.slow
 def test_every_route_with_a_body_gives_bounded_responses(bench):
+    assert_bounded_responses(bench, Selection.SMALL)
+
+
+@pytest.mark.endurance
+def test_bodies_of_full_size_get_bounded_responses(bench, monkeypatch):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # a fine-tuning request could otherwise look up its model
+    assert_bounded_responses(bench, Selection.SLOWEST)
+
+
+def assert_bounded_responses(bench, selection):
     with bench.operator as client:
         routes = list_routes(client)
         assert set(routes) == list_routes_with_a_body(bench.app)
         for name, route in routes.items():
-            for case in list_cases(client, name, route, Selection.SMALL):
+            for case in list_cases(client, name, route, selection):
                 response = send_case(client, name, route, case)
                 assert is_bounded(case, response), (name, case.name, response.status_code, len(response.content))
                 assert response.status_code not in (401, 405, 411, 415), (name, case.name)

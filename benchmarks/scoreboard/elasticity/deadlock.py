@@ -1,0 +1,61 @@
+"""The time from a deadlock in a rank's dataset to the survivor's next step, with steps of 9 s and default timeouts.
+
+The deadlock is in the job's last step. Both releases' jobs must end with the weights of an undisturbed job.
+"""
+
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from benchmarks.scoreboard.elasticity.jobs import (
+    Job,
+    Services,
+    create_result,
+    record_steps,
+    run_job,
+    run_jobs,
+)
+from benchmarks.scoreboard.model import Result
+from benchmarks.service import THIS_TREE, Json
+from service.settings import ROOT
+
+PROGRAM = ROOT / "benchmarks" / "programs" / "deadlock"
+RANKS = 2
+PACE_MS = 9000
+STEPS = 6
+"""The early timeout applies once four steps have been measured."""
+POLL_SECONDS = 0.02
+
+
+def measure_deadlock(services: Services) -> Result:
+    """Let the last rank of each release's job deadlock. Both jobs wait for their timeouts at the same time."""
+    with ExitStack() as stack:
+        folder = stack.enter_context(TemporaryDirectory())
+        params = {"folder": folder, "sample": STEPS * RANKS - 1}
+        spec: Json = {"params": params, "shards": RANKS, "shard_batch": 1, "steps": STEPS, "shuffle": False}
+        with run_job(services[THIS_TREE], PROGRAM, **spec) as undisturbed:
+            jobs = stack.enter_context(run_jobs(services, PROGRAM, RANKS, pace_ms=PACE_MS, **spec))
+            markers = {name: Path(folder, str(job.list_ranks()[-1]["pid"])) for name, job in jobs.items()}
+            for marker in markers.values():
+                marker.touch()
+            expected = read_hash(undisturbed)
+        times = {name: stack.enter_context(record_steps(job.find_page(), POLL_SECONDS)) for name, job in jobs.items()}
+        problems = [check_job(name, job, expected) for name, job in jobs.items()]
+        delays = {name: [times[name][STEPS] - float(markers[name].read_text())] for name in jobs}
+    return create_result("deadlock", delays, "; ".join(filter(None, problems)))
+
+
+def read_hash(job: Job) -> str:
+    """Wait for a job's success, and return its weights hash."""
+    job.service.finish(job.id)
+    result: Json = job.service.client.job(job.id)["result"]
+    return str(result["weights_sha256"])
+
+
+def check_job(name: str, job: Job, expected: str) -> str:
+    """Wait for a disturbed job's end. Return what is wrong with it, or ""."""
+    if (found := read_hash(job)) != expected:
+        return f"{name} ends with the weights {found}, and an undisturbed job with {expected}"
+    if (outcome := job.list_generations()[0]["outcome"]) != "HANG":
+        return f"{name} reports the deadlock as {outcome}"
+    return f"{name} has redone committed steps" if job.count_redone_steps() else ""
