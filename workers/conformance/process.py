@@ -17,6 +17,7 @@ import psutil
 
 from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kinds_in
+from workers.common.process_tree import list_children
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
@@ -183,7 +184,7 @@ def _measure_usage(process: psutil.Process) -> tuple[int, float]:
     used = 0
     seconds = 0.0
     with suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):  # either may have just ended
-        for each in (process, *process.children()):
+        for each in (process, *list_children(process)):
             used = max(used, read_counters(Path(f"/proc/{each.pid}/status")).get("RssAnon", 0))
             seconds = max(seconds, sum(each.cpu_times()[:4]))
     return used, seconds

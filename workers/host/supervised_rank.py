@@ -14,6 +14,7 @@ import msgspec
 import psutil
 
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.process_tree import list_children
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.activity import read_page
 from workers.common.wire.frames import read_frame, unpack
@@ -68,7 +69,7 @@ def _measure_tree(root: psutil.Process) -> tuple[float, int]:
     """Return a process tree's CPU seconds and proportional set size (PSS) in bytes."""
     seconds = 0.0
     memory = 0
-    for process in (root, *root.children(recursive=True)):
+    for process in (root, *list_children(root, recursive=True)):
         times = process.cpu_times()
         seconds += times.user + times.system
         memory += process.memory_full_info().pss
