@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from mindspore import Parameter, Tensor, ops
-from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.messages.reason import Reason
 from workers.compute.blocks.fallback import sample_outputs
@@ -32,12 +31,13 @@ from workers.compute.device.arrays import (
     view_tensor,
 )
 from workers.compute.device.runtime import is_cpu_target
-from workers.compute.engine.side_effects import READ_ONLY, has_changed, take_snapshot
+from workers.compute.engine.side_effects import has_changed, take_snapshot
 from workers.compute.internals import autograd
 from workers.compute.internals.compiler import try_export
 from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.memory import allocate_like
 from workers.compute.rng.graph_checks import refuse_hidden, refuse_random
+from workers.compute.rng.graph_summary import GraphSummary, summarize_graph
 from workers.compute.tensor_parallel.vocabulary import TablePartition
 from workers.numerics.state import Array
 
@@ -61,14 +61,14 @@ class CompiledBlock:
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
-        graph, has_branches = self._inspect(template, known)
+        graph = self._inspect(template, known)
+        has_branches = graph.has_branches
         self.has_branches = has_branches
         self._buffers = buffers or UpcastBuffers()
         self.assigned: Collection[int] = ()
         """The positions of the inputs whose items the block assigns. The graph changes only its own copy."""
-        self._parameters = [known[item.name] for item in graph.parameters if item.name in known]
-        written = {item.name for node in graph.node if node.op_type not in READ_ONLY for item in node.input}
-        self._written = [item.name in written for item in self._parameters]
+        self._parameters = [known[name] for name in graph.parameters if name in known]
+        self._written = [item.name in graph.written for item in self._parameters]
         positions = {item.name: position for position, item in enumerate(template.parameters)}
         self._positions = [positions.get(item.name) for item in self._parameters]
         self._staging: list[Value] | None = None
@@ -176,16 +176,15 @@ class CompiledBlock:
                     array[...] = value
         return len(digests) != 1
 
-    def _inspect(self, template: Block, known: Mapping[str, Parameter]) -> tuple[Any, bool]:
-        """Return the graph and whether it has control flow. Raise ProgramError if it has hidden state."""
+    def _inspect(self, template: Block, known: Mapping[str, Parameter]) -> GraphSummary:
+        """Return a summary of the graph. Raise ProgramError if it has hidden state."""
         what = Reason.of("who_both")
         proto = self._graph.serialize("anf_ir")
-        graph = ModelProto.FromString(proto).graph
-        has_branches = not all(node.op_type for node in graph.node)  # a call has no operator name
-        branches = try_export(lambda: self._graph.serialize("mind_ir")) if has_branches else None
+        graph = summarize_graph(proto)
+        branches = try_export(lambda: self._graph.serialize("mind_ir")) if graph.has_branches else None
         refuse_random(what, proto + (branches or b""), template.cells[:1])
         refuse_hidden(what, proto, known)
-        return graph, has_branches
+        return graph
 
 
 @contextmanager

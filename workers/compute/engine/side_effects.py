@@ -12,7 +12,6 @@ from itertools import accumulate
 
 import numpy as np
 from mindspore import nn
-from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -20,9 +19,8 @@ from workers.compute.device.arrays import DeviceArray, Value, are_equal, concate
 from workers.compute.device.transfer import Transfer
 from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
+from workers.compute.rng.graph_summary import summarize_graph
 
-READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
-"""An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""
 Snapshot = bytes | DeviceArray
 MAX_JOINED_SIZE = 1 << 14
 """Watched values up to this many elements share one copy on a device."""
@@ -63,11 +61,10 @@ class SideEffectGuard:
 
     def _inspect(self, graph: nn.Cell, known: Inspection) -> Inspection:
         proto = graph.get_func_graph_proto()
-        nodes = ModelProto.FromString(proto).graph.node
         what = Reason.of("who_both") if graph.training else Reason.of("who_evaluation")
         refuse_random(what, proto + serialize_subgraphs(graph, proto), self._cells)
-        used = {item.name for node in nodes if node.op_type not in READ_ONLY for item in node.input}
-        return Inspection(len(graph.compile_cache), known.writable | (used & self._constants.keys()))
+        written = summarize_graph(proto).written
+        return Inspection(len(graph.compile_cache), known.writable | (written & self._constants.keys()))
 
     def _get_value(self, name: str) -> Value:
         return self._transfer.get_value(self._constants[name])

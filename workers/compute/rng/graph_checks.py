@@ -6,12 +6,12 @@ import sys
 from collections.abc import Collection, Iterator, Sequence
 
 from mindspore import nn
-from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.internals.cells import get_primitives
 from workers.compute.internals.compiler import export_mindir
+from workers.compute.rng.graph_summary import summarize_graph
 
 INPUT = re.compile(r"(batch|gradients)\d+")
 """MindSpore's names for the inputs of Muster's graphs: all other parameters of a graph are real ones."""
@@ -80,7 +80,7 @@ def serialize_subgraphs(graph: nn.Cell, proto: bytes) -> bytes:
 
     Empty without control flow, and for a graph that calls Python, which MindSpore cannot serialize.
     """
-    if all(node.op_type for node in ModelProto.FromString(proto).graph.node):  # a call has no operator name
+    if not summarize_graph(proto).has_branches:
         return b""
     return export_mindir(graph) or b""
 
@@ -97,13 +97,12 @@ def _list_users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
 
 def refuse_shared(proto: bytes, shared: Collection[str]) -> None:
     """Raise ProgramError if a graph uses the shared RNG keys, whose sequence would depend on the partitioning."""
-    if any(item.name in shared for item in ModelProto.FromString(proto).graph.parameters):
+    if any(name in shared for name in summarize_graph(proto).parameters):
         raise ProgramError(Reason.of("refused_shared_draws"))
 
 
 def refuse_hidden(what: str, proto: bytes, known: Collection[str]) -> None:
     """Raise ProgramError for graph parameters outside `known`, which a restart or rescale would reset."""
-    parameters = ModelProto.FromString(proto).graph.parameters
-    hidden = [item.name for item in parameters if item.name not in known and not INPUT.fullmatch(item.name)]
+    hidden = [name for name in summarize_graph(proto).parameters if name not in known and not INPUT.fullmatch(name)]
     if hidden:
         raise ProgramError(Reason.of("refused_hidden", what=what, names=", ".join(hidden)))
