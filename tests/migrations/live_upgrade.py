@@ -18,7 +18,7 @@ from pathlib import Path
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import AT_MOST_TWO, held, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.migrations.releases import build_environment, run_cli
 from tests.service_fixture import TINY, Json, Muster
@@ -139,7 +139,11 @@ def main() -> None:
                 eventually(lambda: list_events(client, job, "UPGRADED"), 180)
                 wait_ranks(muster, job, 2)
             has_survived.append(first_pid in list_pids(client, job))
-        (folder / "held").unlink()
+        if "node" in parts:  # the ranks run this tree by now
+            wait_step(muster, job, client.job(job)["step"] + 2)
+            release_on_one_rank(muster, job, folder)
+        else:
+            (folder / "held").unlink()
         ended = client.wait(job, 400)
         found = {name: ended[name] for name in ("phase", "reason", "steps_redone", "result")}
         found["has_survived"] = has_survived
