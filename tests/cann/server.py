@@ -10,6 +10,7 @@ a run are, for each output that was resized, the index of its call, its own inde
 """
 
 import contextlib
+import ctypes
 import json
 import mmap
 import os
@@ -28,6 +29,8 @@ from tests.cann.tensors import KernelError
 
 MEMORY_FILE = 3
 WRONG_FACTOR = 1.25
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
 
 
 class Device:
@@ -132,7 +135,15 @@ def serve(device, connection):
         connection.sendall(f"{reply}\n".encode())
 
 
+def keep_freed_memory():
+    """Make glibc reuse the pages of temporary arrays. Their page faults take longer than an elementwise kernel."""
+    mallopt = ctypes.CDLL(None).mallopt
+    mallopt(M_MMAP_THRESHOLD, 32 << 20)
+    mallopt(M_TRIM_THRESHOLD, 64 << 20)
+
+
 if __name__ == "__main__":
+    keep_freed_memory()
     np.seterr(all="ignore")
     # A signal to the client's process group would not stop a real device.
     for number in signal.SIGINT, signal.SIGTERM:

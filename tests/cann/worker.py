@@ -3,14 +3,25 @@
 The plugin loads only if CANN is on the library path at startup, so pytest's own process cannot use the emulator.
 """
 
-import contextlib
-import gc
 import os
-import subprocess
+import signal
 import sys
 import traceback
+from contextlib import closing, suppress
+from dataclasses import replace
+from datetime import timedelta
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
+
+from tests.cann.forks import fork_on_node
+from tests.cann.node import Node
+from tests.fork_servers import SERVERS, STDERR, build_request
+from workers.common.collector import freeze_imports
+from workers.common.wire.devices import VISIBLE_VARIABLES
+from workers.common.wire.forks import Kind
+from workers.host.environment import environment
+
+WORKER_SERVERS = replace(SERVERS, kind=Kind("tests.cann.worker", ""))
 
 
 class WorkerError(Exception):
@@ -26,8 +37,10 @@ class Worker:
 
     def __init__(self, node, device=0, target="Ascend", *, is_deterministic=False):
         self.node = node
-        self._arguments = target, "deterministic" if is_deterministic else ""
-        self._environment = os.environ | node.variables | {"ASCEND_RT_VISIBLE_DEVICES": str(device), "GLOG_v": "3"}
+        self._settings = target, is_deterministic
+        kind = "npu" if isinstance(node, Node) else "gpu"
+        outer = os.environ | {VISIBLE_VARIABLES[kind]: str(device)}
+        self._environment = environment(outer, node.variables, f"worker-{os.getpid()}", kind)
         self._process = None
 
     def call(self, function, *arguments, **keywords):
@@ -46,10 +59,9 @@ class Worker:
     def _start(self):
         self._connection, other = Pipe()
         with other:
-            command = [sys.executable, "-m", __name__, str(other.fileno()), *self._arguments]
-            self._process = subprocess.Popen(
-                command, env=self._environment, pass_fds=[other.fileno()], cwd=self.node.home
-            )
+            request = build_request(self.node.home, self._environment)
+            self._process = fork_on_node(request, [other.fileno(), STDERR], self._environment, WORKER_SERVERS)
+        self._connection.send(self._settings)
 
     def close(self):
         """End the process, and return its exit status."""
@@ -58,18 +70,20 @@ class Worker:
         if process is None:
             return None
         self._connection.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(1)
-        process.kill()
-        return process.wait()
+        with closing(process.server):
+            if process.wait(timedelta(seconds=1)) is None:
+                with suppress(ProcessLookupError):
+                    os.kill(process.pid, signal.SIGKILL)
+            return process.wait()
 
 
-def serve(connection, target, is_deterministic):
-    gc.disable()
-    import mindspore as ms
+def run_and_exit(channel):
+    """The fork server's entry point."""
+    with freeze_imports():
+        import mindspore as ms
 
-    gc.freeze()  # collections would traverse the imported objects again and again
-    gc.enable()
+    connection = Connection(channel)
+    target, is_deterministic = connection.recv()
     if target:
         ms.set_device(target)
     if is_deterministic:
@@ -86,4 +100,4 @@ def serve(connection, target, is_deterministic):
 
 
 if __name__ == "__main__":
-    serve(Connection(int(sys.argv[1])), sys.argv[2], bool(sys.argv[3]))
+    run_and_exit(int(sys.argv[1]))

@@ -10,27 +10,21 @@ import sys
 import tempfile
 from contextlib import closing
 from dataclasses import replace
-from datetime import timedelta
 
-from tests.fork_servers import SERVERS
-from workers.common.wire.forks import MARK, PROGRAM, Fork, Kind
-from workers.host.environment import LATE, environment
+from tests.fork_servers import SERVERS, STDERR, build_request
+from workers.common.wire.forks import Kind
+from workers.host.environment import environment
 from workers.host.forking import fork
 
-ARGUMENTS_VARIABLE = "FORKED_ARGUMENTS"
-MODULE_SERVERS = replace(SERVERS, kind=Kind("tests.numerics.forked", PROGRAM.loads), linger=timedelta(minutes=3))
+MODULE_SERVERS = replace(SERVERS, kind=Kind("tests.numerics.forked", "tests.numerics.preloaded"))
 STDOUT = 1
-STDERR = 2
 
 
 def run_module(module, *arguments, folder, **variables):
     """Run a module in a folder, assert that it succeeds, and return its standard output."""
-    mark = f"module-{os.getpid()}"
-    env = environment(os.environ, variables, mark)
-    late = {name: env[name] for name in LATE if name in env}
-    late[ARGUMENTS_VARIABLE] = json.dumps([module, *map(str, arguments)])
+    env = environment(os.environ, variables, f"module-{os.getpid()}")
+    request = build_request(folder, env, FORKED_ARGUMENTS=json.dumps([module, *map(str, arguments)]))
     with tempfile.TemporaryFile("w+") as output:
-        request = Fork(f"{MARK}={mark}", str(folder), late, 0, os.getpid())
         child = fork(request, [output.fileno(), STDERR], env, MODULE_SERVERS)
         with closing(child.server):
             code = child.wait()
@@ -43,7 +37,7 @@ def run_module(module, *arguments, folder, **variables):
 def run_and_exit(output):
     """The fork server's entry point. The server prints any exception, and exits with code 1."""
     os.dup2(output, STDOUT)
-    sys.argv = json.loads(os.environ.pop(ARGUMENTS_VARIABLE))
+    sys.argv = json.loads(os.environ.pop("FORKED_ARGUMENTS"))
     try:
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
     except SystemExit as ended:

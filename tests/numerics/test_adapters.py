@@ -2,8 +2,6 @@
 
 import json
 import math
-import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -13,6 +11,7 @@ from service.settings import ROOT
 from tests.messages import has_code
 from tests.numerics.finetune.preferences import PARAMS, list_pairs
 from tests.numerics.finetune.preferences import write_model as write_pair_model
+from tests.numerics.forked import run_module
 from tests.numerics.runs import list_selected, train
 from tests.numerics.test_dpo import list_values
 from tests.numerics.test_export import open_checkpoint
@@ -33,8 +32,7 @@ EXPERTS = ("separate-experts", "text-only", "latent")
 def logits(request):
     """The results of the selected kinds, from one process."""
     kinds = list_selected(request, "logits")
-    command = [sys.executable, "-m", "tests.numerics.finetune.adapter_logits", *kinds]
-    return json.loads(subprocess.check_output(command, cwd=ROOT))
+    return json.loads(run_module("tests.numerics.finetune.adapter_logits", *kinds, folder=ROOT))
 
 
 @pytest.mark.sample(6)

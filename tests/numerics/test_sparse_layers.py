@@ -1,8 +1,6 @@
 """Routing, grouped products and the chunked delta rule, compared with dense and token-by-token computations."""
 
 import json
-import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -10,6 +8,7 @@ from mindspore import Parameter, Tensor, grad, ops
 
 from service.settings import ROOT
 from tests.messages import pattern
+from tests.numerics.forked import run_module
 from tests.numerics.test_finetune import fine_tune
 from tests.numerics.test_long_context import assert_close, draw
 from workers.common.errors import ProgramError
@@ -39,7 +38,7 @@ def test_grouped_products_and_gradients_match_masked_products(monkeypatch, sizes
 
 
 def test_direct_grouped_products_have_the_bits_of_the_operator():
-    subprocess.run([sys.executable, "-m", "tests.numerics.direct_products"], cwd=ROOT, check=True)
+    run_module("tests.numerics.direct_products", folder=ROOT)
 
 
 @pytest.mark.parametrize("sizes", [[2], [2, 3], [-1, 2], [1.0, 1.0], 2])

@@ -152,6 +152,13 @@ def get_compressed_mask():
     return ~np.tri(COMPRESSED_LENGTH, dtype=bool)
 
 
+def is_triangle(mask):
+    """Compare eight elements at a time if possible, because the mask is far larger than the tests' other operands."""
+    expected = get_compressed_mask()
+    has_equal_bytes = mask.is_contiguous and np.array_equal(mask.stored.view(np.uint64), expected.view(np.uint64))
+    return has_equal_bytes or np.array_equal(mask.stored.view(bool), expected)
+
+
 def find_hidden(attention, mask, index):
     """Return which scores of a sequence are masked."""
     queries, keys = attention.list_lengths()[index]
@@ -168,8 +175,7 @@ def find_hidden(attention, mask, index):
 def walk_sequences(attention, query, key, value, shift, mask, scale, precision, **_):
     """Yield each sequence's index, its operands by key head and group, its scores, and the rows that give results."""
     if mask and attention.mode >= TOP_LEFT_CAUSAL:
-        is_triangle = np.array_equal(mask.stored.view(bool), get_compressed_mask())
-        require(is_triangle, "the compressed mask must hide exactly the elements above its diagonal")
+        require(is_triangle(mask), "the compressed mask must hide exactly the elements above its diagonal")
     key_heads = attention.count_heads(key)
     operands = [(query.read(), attention.heads, False), (key.read(), key_heads, True), (value.read(), key_heads, True)]
     for index, lengths in enumerate(attention.list_lengths()):

@@ -1,0 +1,3 @@
+"""Local runs start as in tests/numerics."""
+
+from tests.numerics.conftest import fork_emulated_ranks  # noqa: F401
