@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from service.cluster.ray_import import import_ray
 from service.errors import Unsupported
 from service.install.database_check import check_server
 from service.settings import Settings, find_temporary_folder, load_settings
@@ -46,6 +47,7 @@ def import_component(part: str, supervised: tuple[Any, ...]) -> Callable[[Settin
 
             return lambda settings: Supervisor(settings, supervised or ONE_MACHINE).run()
         case "controller":
+            import_ray()
             from service.controller.process import run_controller
 
             return run_controller

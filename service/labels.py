@@ -13,6 +13,8 @@ TYPE_KEYS = ("cpu-type", "npu-type", "gpu-type")
 CLASS_KEYS = ("cpu-class", "npu-class", "gpu-class")
 ISOLATION_KEY = "muster/isolation"
 """The label of a node that isolates teams."""
+GROUP_LABEL = "worker-group"
+"""The node label that names the group of a node that the autoscaler started."""
 MAX_LENGTH = 63
 NAME = rf"[a-zA-Z0-9]([a-zA-Z0-9_.-]{{0,{MAX_LENGTH - 2}}}[a-zA-Z0-9])?"
 """The syntax of label names and values in Ray and Kubernetes."""

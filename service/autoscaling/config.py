@@ -10,8 +10,8 @@ import yaml
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from yaml.constructor import ConstructorError
 
-from service.control.state.workers import GROUP_LABEL, Provider, WorkerGroup
-from service.labels import NAME, SYNTAX, parse_labels
+from service.control.state.workers import Provider, WorkerGroup
+from service.labels import GROUP_LABEL, NAME, SYNTAX, parse_labels
 from workers.common.jobfolder.jobfile import decode_text, describe_yaml_error
 from workers.common.jobfolder.names import did_you_mean
 

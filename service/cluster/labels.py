@@ -7,8 +7,7 @@ import re
 from collections.abc import Mapping
 from importlib import metadata
 
-from service.control.state.workers import GROUP_LABEL
-from service.labels import ISOLATION_KEY, MAX_LENGTH, NAME, RAY_PREFIX, TYPE_KEYS
+from service.labels import GROUP_LABEL, ISOLATION_KEY, MAX_LENGTH, NAME, RAY_PREFIX, TYPE_KEYS
 from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.environment import environment
 from workers.host.telemetry import discover_accelerators

@@ -11,14 +11,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from ray._private import ray_constants, services
-from ray._private.node import Node
-from ray._raylet import persist_port  # type: ignore[attr-defined]
-
 from service.cluster.labels import detect_labels
+from service.cluster.ray_import import defer_unused_libraries
 from service.labels import VARIABLE, format_labels, parse_labels
-from workers.common.collector import freeze_imports
 from workers.common.storage.disks import replace_output_streams
+
+with defer_unused_libraries():
+    from ray._private import ray_constants, services
+    from ray._private.node import Node
+    from ray._raylet import persist_port  # type: ignore[attr-defined]
 
 UNUSED = "ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli"
 """Optional `ray` subcommands, whose imports dominate the startup time of `ray start`."""
@@ -79,7 +80,7 @@ def start(arguments: Sequence[str]) -> None:
     disable_optional_services()
     for name in UNUSED:  # a None entry blocks the import
         sys.modules[name] = None  # type: ignore[assignment]
-    with freeze_imports():
+    with defer_unused_libraries():
         from ray.scripts import scripts
 
     if "--head" not in arguments:

@@ -7,7 +7,8 @@ from ray.autoscaler.v2.sdk import request_cluster_resources
 from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import internal_kv_get_gcs_client
 
-from service.control.state.workers import GROUP_LABEL, AutoscalerSeen, WorkerRequest
+from service.control.state.workers import AutoscalerSeen, WorkerRequest
+from service.labels import GROUP_LABEL
 
 WHOLE_NODE = {f"{IMPLICIT_RESOURCE_PREFIX}worker": 1}
 """A bundle that fills one node of any size, since Ray gives every node one unit of each implicit resource."""

@@ -21,7 +21,6 @@ from typing import BinaryIO
 import psutil
 import structlog
 
-from service.autoscaling.config import load_provider_config
 from service.install.commands import SERVICE, Component, Part, command_of, service_environment
 from service.install.crash_logs import read_last_error
 from service.install.isolation import describe_isolation, protect_node_folders
@@ -172,6 +171,8 @@ class Supervisor:
         """Return the requested components, and the autoscaler if Muster runs it beside the Ray head."""
         if "ray" not in self.parts or self.settings.autoscaler is None:
             return self.parts
+        from service.autoscaling.config import load_provider_config  # a third of the startup time
+
         try:
             is_needed = load_provider_config(self.settings.autoscaler).needs_process
         except ValueError as error:  # Ray must still start; the autoscaler is retried until the file is fixed

@@ -9,7 +9,8 @@ import msgspec
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, LaunchRequest
 from service.control.state.observation import Dead, HostSeen, Reporting
-from service.control.state.workers import GROUP_LABEL, Provider, WorkerGroup, WorkerRequest
+from service.control.state.workers import Provider, WorkerGroup, WorkerRequest
+from service.labels import GROUP_LABEL
 from tests.eventually import eventually
 from workers.common.spec.model import Resources
 from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work

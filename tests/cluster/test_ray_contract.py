@@ -153,7 +153,7 @@ def test_nodes_run_no_agents_and_workers_load_no_unused_library(stage: RayStage)
 
         import service.cluster.actors  # noqa: F401
 
-        return {"ray", "requests.api", "jsonschema.validators", "pydantic", "pyarrow"} & sys.modules.keys()
+        return {"ray", "requests.api", "jsonschema.validators", "tqdm.std", "pydantic", "pyarrow"} & sys.modules.keys()
 
     with closing(stage.join()):
         assert ray.get(ray.remote(list_loaded).remote()) == {"ray"}

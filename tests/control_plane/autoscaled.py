@@ -5,7 +5,8 @@ from datetime import timedelta
 
 from service.autoscaling.inventory import RETRY_INTERVAL, InventoryKeeper
 from service.control.state.observation import Node
-from service.control.state.workers import GROUP_LABEL, Provider, WorkerBounds, WorkerGroup
+from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
+from service.labels import GROUP_LABEL
 from service.store.autoscaling import AutoscalingStore
 from service.store.requests import RequestStore
 from tests.builders import spec

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from service.control.state.observation import Node
-from service.control.state.workers import GROUP_LABEL, WorkerGroup
+from service.control.state.workers import WorkerGroup
+from service.labels import GROUP_LABEL
 from service.store.cordons import CordonStore
 from service.store.requests import RequestStore
 from tests.control_plane.shared_cluster import shared_cluster

@@ -8,7 +8,6 @@ from string import ascii_uppercase
 
 from service.control.state.observation import Node
 from service.control.state.workers import (
-    GROUP_LABEL,
     AutoscalerSeen,
     InstanceOrders,
     ListedInstance,
@@ -16,6 +15,7 @@ from service.control.state.workers import (
     WorkerGroup,
     WorkerRequest,
 )
+from service.labels import GROUP_LABEL
 from tests.builders import NOW
 from tests.fakes.world import World
 from workers.common.wire.devices import DeviceStatus

@@ -10,7 +10,8 @@ from dataclasses import replace
 
 from service.control.scheduling.claims import Claim
 from service.control.state.observation import Capacity, Node
-from service.control.state.workers import GROUP_LABEL, Provider, WorkerBounds, WorkerGroup
+from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
+from service.labels import GROUP_LABEL
 from workers.common.release import parse_release
 
 ASSUMED_MEMORY_BYTES = 1 << 44

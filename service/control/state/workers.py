@@ -7,10 +7,7 @@ from typing import Literal
 
 from service.control.state.observation import Node
 from service.control.state.teams import Amounts
-from service.labels import TYPE_KEYS
-
-GROUP_LABEL = "worker-group"
-"""The node label that names the group of a node that the autoscaler started."""
+from service.labels import GROUP_LABEL, TYPE_KEYS
 
 
 @dataclass(frozen=True, slots=True)

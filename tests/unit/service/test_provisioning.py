@@ -16,7 +16,8 @@ from service.control.provisioning.release import find_inherited_cordons, select_
 from service.control.provisioning.templates import label_workers
 from service.control.scheduling.claims import Constraint
 from service.control.state.observation import Capacity, Node
-from service.control.state.workers import GROUP_LABEL, Inventory, ListedInstance, Provider, WorkerBounds, WorkerGroup
+from service.control.state.workers import Inventory, ListedInstance, Provider, WorkerBounds, WorkerGroup
+from service.labels import GROUP_LABEL
 from tests.builders import at
 from tests.unit.service.scheduling.builders import claim, config, follow, offers_for, team
 from workers.common.messages.reason import Reason, kind_of
