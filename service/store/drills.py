@@ -19,6 +19,12 @@ from workers.common.messages.reason import Reason
 STRIKE_COLUMNS = {name: name for name in Strike.__slots__} | {"skip_reason": "said", "taken_over_at": "noticed"}
 """The column of each field."""
 IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
+DRILLS = (
+    sa.select(t.drills, t.jobs.c.phase, t.jobs.c.changed)
+    .join(t.jobs, t.jobs.c.id == t.drills.c.job)
+    .order_by(t.drills.c.id)
+)
+ACTIVE_DRILLS = DRILLS.where(IS_ACTIVE)
 
 
 class DrillStore(Repository):
@@ -28,7 +34,7 @@ class DrillStore(Repository):
         """Create a drill and return its id. Raises Conflict if the job already has an active one."""
         with writing(self._engine) as connection:
             lock_job(connection, job)  # serializes concurrent requests
-            if any(drill.ended is None for drill in _load_drills(connection, t.drills.c.job == job)):
+            if any(drill.ended is None for drill in _load_drills(connection, DRILLS.where(t.drills.c.job == job))):
                 raise Conflict(Reason.of("drill_in_progress", job=job))
             values = {"job": job, "faults": list(faults), "seed": seed, "twin": twin, "created": now}
             drill_id = connection.execute(sa.insert(t.drills).values(**values).returning(t.drills.c.id)).scalar_one()
@@ -38,13 +44,14 @@ class DrillStore(Repository):
     def list_active(self) -> dict[str, Drill]:
         """Return the open drill of each job that has not ended."""
         with reading(self._engine) as connection:
-            active = _load_drills(connection, IS_ACTIVE)
+            active = _load_drills(connection, ACTIVE_DRILLS)
         return {drill.job: drill for drill in active}
 
     def of(self, job: str) -> tuple[tuple[Drill, ...], tuple[Generation, ...]]:
         """Return a job's drills, the oldest first, and its generations, both as of the same moment."""
         with reading(self._engine) as connection:
-            return _load_drills(connection, t.drills.c.job == job), tuple(load_generations(connection, [job])[job])
+            drills = _load_drills(connection, DRILLS.where(t.drills.c.job == job))
+            return drills, tuple(load_generations(connection, [job])[job])
 
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
         """Record a fault before it is injected."""
@@ -69,9 +76,8 @@ class DrillStore(Repository):
             connection.execute(sa.update(t.drills).where(t.drills.c.id == drill.id).values(ended=now))
 
 
-def _load_drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Drill, ...]:
-    phases = sa.select(t.drills, t.jobs.c.phase, t.jobs.c.changed).join(t.jobs, t.jobs.c.id == t.drills.c.job)
-    rows = connection.execute(phases.where(where).order_by(t.drills.c.id)).all()
+def _load_drills(connection: Connection, query: sa.Executable) -> tuple[Drill, ...]:
+    rows = connection.execute(query).all()
     if not rows:  # fast path: the controller polls twice a second
         return ()
     wanted = sa.select(t.strikes).where(t.strikes.c.drill.in_([row.id for row in rows])).order_by(t.strikes.c.number)

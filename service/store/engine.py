@@ -14,16 +14,12 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
 from threading import Lock
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from weakref import WeakKeyDictionary
 
 import msgspec
 import sqlalchemy as sa
 import structlog
-from alembic import command
-from alembic.config import Config
-from alembic.migration import MigrationContext
-from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError, OperationalError
 
@@ -36,6 +32,9 @@ from service.store.utc import Utc
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import probe_disk
 
+if TYPE_CHECKING:  # alembic is slow to import, and most starts have nothing to migrate
+    from alembic.config import Config
+
 Result = TypeVar("Result")
 Durability = Literal["FULL", "NORMAL", "OFF"]
 Schema = Literal["truth", "bulk"]
@@ -46,6 +45,7 @@ CONNECTION_TIMEOUT_SECONDS = 15.0
 SQLITE_PREFIX = "sqlite:///"
 VERSION_TABLES: Mapping[str, str] = {"truth": "alembic_version", "bulk": "alembic_version_bulk"}
 """The tables in which alembic keeps each schema's version."""
+MIGRATIONS = Path(__file__).parent / "migrations"
 MIGRATION_LOCK = 0x6D757374
 """Key of the PostgreSQL advisory lock that serializes migrations."""
 POSTGRES_DISK_FULL = "53100"
@@ -104,8 +104,11 @@ def _prepare_sqlite(engine: Engine, durability: Durability) -> None:
 
     @event.listens_for(engine, "begin")
     def _begin(connection: Connection) -> None:
-        is_writer = connection.get_execution_options().get("muster_writes", False)
-        connection.exec_driver_sql("BEGIN IMMEDIATE" if is_writer else "BEGIN")
+        if connection.get_execution_options().get("muster_writes", False):
+            connection.exec_driver_sql("BEGIN IMMEDIATE")
+        else:  # it does not access the file, and through SQLAlchemy it would cost as much as a short query
+            raw: Any = connection.connection.driver_connection
+            raw.execute("BEGIN")
 
 
 def _is_empty(path: str) -> bool:
@@ -251,20 +254,29 @@ def _explain_refused_write(error: BaseException | None, folder: Path | None) -> 
     return probe_disk(folder) if name.startswith(("SQLITE_IOERR", "SQLITE_READONLY", "SQLITE_CANTOPEN")) else NOTHING
 
 
-def _build_alembic_config(schema: Schema) -> Config:
+def _build_alembic_config(schema: Schema) -> "Config":
+    from alembic.config import Config
+
     config = Config()
-    scripts = Path(__file__).parent / "migrations"
-    options = {"script_location": scripts, "version_locations": scripts / schema, "path_separator": "newline"}
+    options = {"script_location": MIGRATIONS, "version_locations": MIGRATIONS / schema, "path_separator": "newline"}
     for name, value in options.items():
         config.set_main_option(name, str(value).replace("%", "%%"))
     return config
 
 
+def list_versions(schema: Schema) -> list[str]:
+    """Return a schema's versions, oldest first. The name of each migration's file begins with its version."""
+    return sorted(path.name.partition("_")[0] for path in (MIGRATIONS / schema).glob("[0-9]*.py"))
+
+
+def _read_version(connection: Connection, schema: Schema) -> str | None:
+    table = sa.table(VERSION_TABLES[schema], sa.column("version_num"))
+    return connection.scalar(sa.select(table)) if sa.inspect(connection).has_table(table.name) else None
+
+
 def is_newer(connection: Connection, schema: Schema) -> bool:
     """Return whether a later release has migrated the database to an unknown version."""
-    known = {script.revision for script in ScriptDirectory.from_config(_build_alembic_config(schema)).walk_revisions()}
-    current = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLES[schema]}).get_current_heads()
-    return not known.issuperset(current)
+    return _read_version(connection, schema) not in (None, *list_versions(schema))
 
 
 def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
@@ -275,6 +287,8 @@ def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
 
 def upgrade(connection: Connection, schema: Schema, revision: str) -> None:
     """Run the migrations up to a version in the caller's transaction. A later version is left unchanged."""
+    from alembic import command
+
     if connection.dialect.name == "postgresql":  # serialize concurrent startups
         connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({MIGRATION_LOCK})")
     config = _build_alembic_config(schema)
@@ -303,9 +317,8 @@ def migrate_databases(engines: Engines) -> Engines:
 def _migrate_if_outdated(engine: Engine, schema: Schema) -> None:
     """Migrate a database. One that has the newest version needs no lock, and also opens while it is read-only."""
     with reading(engine) as connection:
-        context = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLES[schema]})
-        version = context.get_current_revision()
-    if version is None or version != ScriptDirectory.from_config(_build_alembic_config(schema)).get_current_head():
+        version = _read_version(connection, schema)
+    if version != list_versions(schema)[-1]:
         with _translate_errors(engine):
             migrate(engine, schema)
 

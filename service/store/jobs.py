@@ -47,12 +47,13 @@ Usage = Mapping[str, tuple[float, int]]
 
 # Hot-path statements are built once, because building them takes longer than executing them.
 OF: sa.BindParameter[str] = sa.bindparam("of")
-VERSIONS = (
-    sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version)
-    .where(
-        t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # so that the index is used
-    )
-    .order_by(t.jobs.c.created)
+IS_ACTIVE = t.jobs.c.phase.in_([sa.literal(phase.value) for phase in Phase if not phase.is_terminal])
+"""NOT IN would not use the index. With plain values, SQLAlchemy would render the list for each execution."""
+VERSIONS = sa.select(*t.jobs.c["id", "version", "desired_version"]).where(IS_ACTIVE).order_by(t.jobs.c.created)
+UPDATE_JOB = sa.update(t.jobs).where(
+    t.jobs.c.id == OF,
+    t.jobs.c.version == sa.bindparam("read_version"),
+    t.jobs.c.desired_version == sa.bindparam("read_desired_version"),
 )
 JOB = (
     sa.select(t.jobs, TROUBLE_PARTS, *t.sweeps.trials.c["sweep", "cause", "cause_parts"])
@@ -183,23 +184,18 @@ class JobStore:
             return _load(connection, job, unchanged, hosts)
 
     def _update_job(self, connection: Connection, before: Versioned, decision: Decision, now: datetime) -> None:
-        table = t.jobs
-        changed = connection.execute(
-            sa.update(table)
-            .where(table.c.id == decision.job.id, table.c.version == before.version)
-            .where(table.c.desired_version == before.desired_version)
-            .values(version=before.version + 1, changed=now, **row_of_job(decision.job))
-        )
-        if changed.rowcount != 1:
+        read = {"of": decision.job.id, "read_version": before.version, "read_desired_version": before.desired_version}
+        values = row_of_job(decision.job) | {"version": before.version + 1, "changed": now}
+        if connection.execute(UPDATE_JOB, read | values).rowcount != 1:
             raise Fenced(f"job {decision.job.id} changed while it was decided")
 
     def _put_generation(self, connection: Connection, job: str, generation: Generation, old: Snapshot) -> None:
         row = row_of_generation(job, generation)
         if generation.number <= old.last:
             where = (t.generations.c.job == job, t.generations.c.number == generation.number)
-            connection.execute(sa.update(t.generations).where(*where).values(**row))
+            connection.execute(sa.update(t.generations).where(*where), row)
         else:
-            connection.execute(sa.insert(t.generations).values(**row))
+            connection.execute(sa.insert(t.generations), row)
 
     def add_events(self, job: str, generation: int, events: Sequence[Event], now: datetime) -> None:
         """Add events that do not come with a decision, such as a divergence. Those of a deleted job are dropped."""

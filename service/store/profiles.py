@@ -19,6 +19,13 @@ from service.store.requests import add_event
 from service.store.rows import columns_of, message_from
 from workers.common.messages.reason import Reason
 
+PROFILES = (
+    sa.select(t.profiles, t.jobs.c.phase, t.jobs.c.changed)
+    .join(t.jobs, t.jobs.c.id == t.profiles.c.job)
+    .order_by(t.profiles.c.id)
+)
+ACTIVE_PROFILES = PROFILES.where(t.profiles.c.ended.is_(None), t.jobs.c.phase.not_in(OVER))
+
 
 class ProfileStore(Repository):
     """Repository of profiling requests."""
@@ -36,7 +43,9 @@ class ProfileStore(Repository):
                 raise Conflict(Reason.of("profile_job_ended", job=job, phase=row.phase))
             if row.phase not in TRAINS:
                 raise Conflict(Reason.of("profile_not_training", job=job, phase=row.phase))
-            if any(profile.ended is None for profile in _load_profiles(connection, t.profiles.c.job == job)):
+            if any(
+                profile.ended is None for profile in _load_profiles(connection, PROFILES.where(t.profiles.c.job == job))
+            ):
                 raise Conflict(Reason.of("profile_in_progress", job=job))
             values = {"job": job, "steps": steps, "created": now}
             insert = sa.insert(t.profiles).values(**values).returning(t.profiles.c.id)
@@ -47,13 +56,13 @@ class ProfileStore(Repository):
     def list_active(self) -> dict[str, Profile]:
         """Return the open profile of each job that has not ended."""
         with reading(self._engine) as connection:
-            active = _load_profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
+            active = _load_profiles(connection, ACTIVE_PROFILES)
         return {profile.job: profile for profile in active}
 
     def of(self, job: str) -> tuple[Profile, ...]:
         """Return a job's profiles, the oldest first."""
         with reading(self._engine) as connection:
-            return _load_profiles(connection, t.profiles.c.job == job)
+            return _load_profiles(connection, PROFILES.where(t.profiles.c.job == job))
 
     def end(self, profile: Profile, reason: Reason, term: int, now: datetime) -> None:
         """Mark a profile as ended."""
@@ -62,9 +71,8 @@ class ProfileStore(Repository):
             connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", reason)))
 
 
-def _load_profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:
-    wanted = sa.select(t.profiles, t.jobs.c.phase, t.jobs.c.changed).join(t.jobs, t.jobs.c.id == t.profiles.c.job)
-    rows = connection.execute(wanted.where(where).order_by(t.profiles.c.id)).mappings()
+def _load_profiles(connection: Connection, query: sa.Executable) -> tuple[Profile, ...]:
+    rows = connection.execute(query).mappings()
     return tuple(
         # A profile ends with its job.
         Profile(

@@ -70,6 +70,30 @@ LAST_HEARTBEAT = sa.select(sa.func.max(t.nodes.c.seen))
 HEADS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version, t.jobs.c.owner, t.jobs.c.team).where(
     t.jobs.c.id.in_(sa.bindparam("jobs", expanding=True))
 )
+OF: sa.BindParameter[str] = sa.bindparam("of")
+STATUSES = sa.select(
+    *t.jobs.c[JOB_COLUMNS],
+    LAST_HEARTBEAT.scalar_subquery().label("looked"),
+    TROUBLE_PARTS,
+    *CONFORMANCE,
+    *SUSPENSION,
+    SWEEP,
+    TRIAL_NUMBER,
+)
+STATUS = STATUSES.where(t.jobs.c.id == OF)
+RANKS = (
+    sa.select(*(column for column in t.ranks.c if column.name != "job"))
+    .add_columns(sa.func.coalesce(t.nodes.c.name, t.ranks.c.node).label("node_name"))
+    .outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node)
+    .where(t.ranks.c.job == OF)
+)
+LIVE_RANKS = RANKS.where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank)
+NEWCOMERS = RANKS.where(t.ranks.c.rank.is_(None)).order_by(t.ranks.c.host)
+LIVE_LAYOUT = (
+    sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
+    .outerjoin(t.generations, (t.generations.c.job == t.jobs.c.id) & (t.generations.c.number == t.jobs.c.generation))
+    .where(t.jobs.c.id == OF)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +116,7 @@ class Queries(Repository):
     def job(self, job: str) -> dict[str, Any]:
         """Return a job with its rank count. Raises NotFound for an unknown job."""
         with reading(self._engine) as connection:
-            query = sa.select(*_list_status_columns()).where(t.jobs.c.id == job)
-            row = connection.execute(query).mappings().one_or_none()
+            row = connection.execute(STATUS, {"of": job}).mappings().one_or_none()
             if row is None:
                 raise NotFound(Reason.of("job_not_found", job=job))
             (annotated,) = _with_holders(connection, [dict(row)])
@@ -135,7 +158,7 @@ class Queries(Repository):
         """
         with reading(self._engine) as connection:
             ids, next_cursor = find_page(connection, listing)
-            found = connection.execute(sa.select(*_list_status_columns()).where(t.jobs.c.id.in_(ids))).mappings()
+            found = connection.execute(STATUSES.where(t.jobs.c.id.in_(ids))).mappings()
             rows = {row["id"]: dict(row, columns=encode_columns(row, listing.columns)) for row in found}
             page = _with_holders(connection, [rows[job] for job in ids])
             history = load_generations(connection, ids)
@@ -156,10 +179,11 @@ class Queries(Repository):
 
     def ranks(self, job: str) -> Rows:
         """Return the job's live ranks in order, each with its pipeline stage, tensor partition and weight shard."""
-        rows = self._read_job_rows(job, _select_ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
-        is_live = sa.and_(t.generations.c.job == t.jobs.c.id, t.generations.c.number == t.jobs.c.generation)
-        wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
-        [stored] = self._read_rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
+        with reading(self._engine) as connection:
+            stored = connection.execute(LIVE_LAYOUT, {"of": job}).mappings().one_or_none()
+            rows = [dict(row) for row in connection.execute(LIVE_RANKS, {"of": job}).mappings()]
+        if stored is None:
+            raise NotFound(Reason.of("job_not_found", job=job))
         layout = Layout.model_validate(stored["layout"] or stored["spec"].get("layout", {}))
         smaller = layout_from(stored["smaller"])
         meshes = [locate_partition(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
@@ -178,7 +202,7 @@ class Queries(Repository):
 
     def newcomers(self, job: str) -> Rows:
         """Return the ranks that will join the live ones once they are ready."""
-        return self._read_job_rows(job, _select_ranks(job).where(t.ranks.c.rank.is_(None)).order_by(t.ranks.c.host))
+        return self._read_job_rows(job, NEWCOMERS)
 
     def events(self, job: str, after: int, limit: int, kind: str | None = None) -> Rows:
         """Return events after the given id, oldest first."""
@@ -292,19 +316,15 @@ class Queries(Repository):
         return latest
 
     def _read_job_rows(self, job: str, wanted: sa.Select[Any]) -> Rows:
-        """Run a query about a job. Raises NotFound for an unknown job."""
-        self.etag(job)
-        return self._read_rows(wanted)
+        """Run a query about a job, to which it may refer as OF. Raises NotFound for an unknown job."""
+        if not (rows := self._read_rows(wanted, of=job)):
+            self.etag(job)
+        return rows
 
 
 def _select_of_job(table: sa.Table, job: str, *omitted: str) -> sa.Select[Any]:
     """Select a job's rows of a table, without the job's id."""
     return sa.select(*(column for column in table.c if column.name not in ("job", *omitted))).where(table.c.job == job)
-
-
-def _select_ranks(job: str) -> sa.Select[Any]:
-    name = sa.func.coalesce(t.nodes.c.name, t.ranks.c.node).label("node_name")
-    return _select_of_job(t.ranks, job).add_columns(name).outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node)
 
 
 def _map_hosts_to_ranks(
@@ -412,8 +432,3 @@ def _explain_missing_verdict(row: Mapping[str, Any]) -> Reason | None:
 def _is_parked(generations: Sequence[Generation]) -> bool:
     """Return whether the remaining ranks are too few to train, and wait for replacements."""
     return any(item.state is GenerationState.LIVE and item.parked_at is not None for item in generations)
-
-
-def _list_status_columns() -> list[sa.ColumnElement[Any]]:
-    looked = LAST_HEARTBEAT.scalar_subquery().label("looked")
-    return [*t.jobs.c[JOB_COLUMNS], looked, TROUBLE_PARTS, *CONFORMANCE, *SUSPENSION, SWEEP, TRIAL_NUMBER]

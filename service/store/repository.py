@@ -17,6 +17,12 @@ from workers.common.messages.reason import Reason
 Rows = list[dict[str, Any]]
 PLAN_FIELDS = {"addresses": (), "shares": ()}
 """The fields that make up most of a large generation's row, with the values that replace them."""
+# Statements that are polled are built once, because building them takes longer than executing them.
+GENERATIONS = (
+    sa.select(*(column for column in generations.c if column.name not in PLAN_FIELDS))
+    .where(generations.c.job.in_(sa.bindparam("jobs", expanding=True)))
+    .order_by(generations.c.number)
+)
 
 
 class Repository:
@@ -25,9 +31,9 @@ class Repository:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def _read_rows(self, query: sa.Executable) -> Rows:
+    def _read_rows(self, query: sa.Executable, **parameters: Any) -> Rows:
         with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(query).mappings()]
+            return [dict(row) for row in connection.execute(query, parameters).mappings()]
 
 
 def load_discarded_steps(connection: Connection, ids: Sequence[str]) -> defaultdict[str, list[range]]:
@@ -41,12 +47,10 @@ def load_discarded_steps(connection: Connection, ids: Sequence[str]) -> defaultd
     return discarded
 
 
-def load_generations(connection: Connection, ids: Sequence[str] | sa.Select[Any]) -> defaultdict[str, list[Generation]]:
+def load_generations(connection: Connection, ids: Sequence[str]) -> defaultdict[str, list[Generation]]:
     """Return the generations of these jobs, oldest first, by job, without the fields that only a plan needs."""
-    columns = [column for column in generations.c if column.name not in PLAN_FIELDS]
-    wanted = sa.select(*columns).where(generations.c.job.in_(ids)).order_by(generations.c.number)
     by_job: defaultdict[str, list[Generation]] = defaultdict(list)
-    for row in connection.execute(wanted).mappings():
+    for row in connection.execute(GENERATIONS, {"jobs": ids}).mappings():
         by_job[row["job"]].append(generation_from({**row, **PLAN_FIELDS}))
     return by_job
 

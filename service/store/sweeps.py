@@ -53,6 +53,7 @@ RUNS = (
     .outerjoin(t.queue, t.queue.c.job == trials.c.job)
     .order_by(trials.c.number, trials.c.repetition)
 )
+ACTIVE_SWEEPS = sa.select(sweeps).filter_by(outcome="").order_by(sweeps.c.created)
 NODE_COLUMNS = "id", "name", "total", "is_alive", "closed", "labels"
 MAX_METRICS_LISTED = 20
 UNUSED_PARAMETER = {"heard_note_meant", "heard_note_unnamed"}
@@ -136,7 +137,7 @@ class SweepStore(Repository):
 
     def list_active(self) -> Rows:
         """Return the sweeps that have not ended."""
-        return self._read_rows(sa.select(sweeps).filter_by(outcome="").order_by(sweeps.c.created))
+        return self._read_rows(ACTIVE_SWEEPS)
 
     def list_runs(self, sweep: str) -> Rows:
         """Return a sweep's jobs, by trial and seed."""

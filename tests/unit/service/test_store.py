@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from alembic.script import ScriptDirectory
 from sqlalchemy import Engine
 from sqlalchemy.exc import IntegrityError
 
@@ -25,7 +26,7 @@ from service.store.bulk import BulkStore
 from service.store.bulk_tables import bulk_metadata
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
-from service.store.engine import migrate, reading, writing
+from service.store.engine import MIGRATIONS, list_versions, migrate, reading, writing
 from service.store.jobs import JobStore, RankRow, Versioned
 from service.store.lease import FileLease, new_term
 from service.store.logs import Wanted
@@ -555,3 +556,10 @@ def test_an_injected_fault_is_stored_in_its_released_columns(bench: Bench) -> No
     assert drills.list_active()["j1"].strikes == (replace(strike, skip_reason="no standby", taken_over_at=at(5)),)
     with reading(bench.engine) as connection:
         assert connection.execute(sa.select(t.strikes.c.said, t.strikes.c.noticed)).one() == ("no standby", at(5))
+
+
+@pytest.mark.parametrize("schema", ["truth", "bulk"])
+def test_the_migrations_are_named_after_their_versions(schema) -> None:
+    """A process reads only the file names to decide whether it must migrate."""
+    scripts = ScriptDirectory(MIGRATIONS, version_locations=[MIGRATIONS / schema])
+    assert [script.revision for script in scripts.walk_revisions()] == list_versions(schema)[::-1]
