@@ -85,6 +85,8 @@ class Connection:
     def __init__(self, url: str, token: str, ca: str | Path | ssl.SSLContext | None = None) -> None:
         headers = {"Authorization": f"Bearer {token}"}
         verify = _select_trust(ca or os.environ.get(CA_VARIABLE))
+        if url.startswith("http://") and is_local_url(url):  # no TLS, so the slow load of the public CAs is omitted
+            verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # An explicit transport makes httpx ignore the proxy environment variables.
         direct = httpx.HTTPTransport(verify=verify) if is_local_url(url) else None
         try:

@@ -1,5 +1,6 @@
 """CLI entry point. Importing a command module registers its commands."""
 
+import copy
 import gc
 import io
 import os
@@ -73,13 +74,22 @@ else:
     _add_placeholder(api.cli.cleanup.storage_app, "storage set-keys", "run it on the service's machine or on a node")
 
 
+def _narrow_app(name: str) -> typer.Typer:
+    """Return the app with only the named command, if that suffices, because Typer builds a parser for each."""
+    narrowed = copy.copy(app)
+    narrowed.registered_commands = [each for each in app.registered_commands if each.name == name]
+    narrowed.registered_groups = [each for each in app.registered_groups if each.name == name]
+    is_known = narrowed.registered_commands or narrowed.registered_groups
+    return narrowed if is_known and name != "help" else app
+
+
 def main() -> None:
     """Run the CLI."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")  # the locale may lack characters of the user's text
     gc.freeze()  # the collections at exit would otherwise walk every imported object
     try:
-        app(prog_name="muster")
+        _narrow_app("".join(sys.argv[1:2]))(prog_name="muster")
     except Exception as error:
         if os.environ.get("MUSTER_DEBUG"):
             raise

@@ -1,6 +1,5 @@
 """API server entry point. It needs only the database and storage, so it stays available while Ray is down."""
 
-import gc
 import os
 import secrets
 import signal
@@ -20,6 +19,7 @@ from service.install.ownership import tie_at_startup, watch_ownership
 from service.install.storage_setup import SERVICE_TIMEOUTS, verify_at_startup
 from service.settings import Settings, read_token
 from service.store.engine import open_databases
+from workers.common.collector import freeze_imports
 from workers.common.errors import StorageRefused
 from workers.common.storage.backends import open_home_storage
 from workers.common.wire.hub_access import read_hub_access
@@ -74,10 +74,10 @@ def run_api(settings: Settings) -> int:
         isolation=settings.node_isolation,
     )
     tokens = {role: read_token(settings.home, role.value) for role in Role}
-    app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now, settings.public_url, settings.names))
-    list(iter_route_contexts(app.routes))  # FastAPI would prepare the routes on first use, on the event loop
     # A large body triggers full garbage collections, which hold the GIL. Freezing excludes the startup objects.
-    gc.freeze()
+    with freeze_imports():
+        app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now, settings.public_url, settings.names))
+        list(iter_route_contexts(app.routes))  # FastAPI would prepare the routes on first use, on the event loop
     start_housekeeping(backend)
     watch_ownership(engines, settings.home, lambda: os.kill(os.getpid(), signal.SIGTERM))
     uvicorn.run(

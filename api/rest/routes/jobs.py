@@ -33,7 +33,7 @@ from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import convert_error
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=6)
-JOB_POLL_SECONDS = 0.05
+JOB_POLL_SECONDS = 0.1
 """Interval between database reads during a long poll."""
 
 router = APIRouter()
@@ -130,10 +130,10 @@ async def job(
     seen_etag = "" if until is not None else request.headers.get("if-none-match", "").strip('"')
     deadline = time.monotonic() + wait
     while True:
-        etag = await run_in_threadpool(back.queries.etag, job)
+        has_changed = not seen_etag or seen_etag != await run_in_threadpool(back.queries.etag, job)
         is_wait_over = time.monotonic() >= deadline or await request.is_disconnected()
         must_respond = is_wait_over and until is not None  # `until` never gets a 304
-        if etag != seen_etag or must_respond:
+        if has_changed or must_respond:
             view = JobView(**await run_in_threadpool(back.queries.job, job))
             has_reached = until in (None, view.phase) or Phase(view.phase).is_terminal
             if is_wait_over or has_reached:
@@ -141,9 +141,9 @@ async def job(
                     await reauthorize(request)
                 headers = {"ETag": f'"{view.etag}"'}
                 return Response(view.model_dump_json(), media_type="application/json", headers=headers)
-            seen_etag = etag
+            seen_etag = view.etag
         elif is_wait_over:
-            return Response(status_code=304, headers={"ETag": f'"{etag}"'})
+            return Response(status_code=304, headers={"ETag": f'"{seen_etag}"'})
         await asyncio.sleep(JOB_POLL_SECONDS)
 
 

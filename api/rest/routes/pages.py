@@ -1,12 +1,14 @@
 """Web UI routes: HTML pages and static files. Pages contain no job data; their scripts call the public REST API."""
 
+import hashlib
 import json
+import mimetypes
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
-from fastapi.responses import FileResponse, HTMLResponse
+from fastapi.responses import HTMLResponse
 from fastapi.templating import Jinja2Templates
 
 from api import finetune_options
@@ -118,15 +120,24 @@ def _list_static_files() -> dict[str, Path]:
     return {path.name: path for path in (WEB / "static").iterdir()}
 
 
+@cache
+def _read_static_file(path: Path, _modified_ns: int) -> tuple[bytes, str]:
+    """Return a file's content and ETag. An edited file is read again."""
+    content = path.read_bytes()
+    return content, f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+
+
 @files.get("/static/{name}")
-async def static(name: str) -> FileResponse:
-    """Serve a static file. Browsers keep Plotly for a day, because it is large."""
+async def static(request: Request, name: str) -> Response:
+    """Serve a static file. Browsers keep Plotly for a day, because it is large, and revalidate the others."""
     paths = _list_static_files()
     if name not in paths:
         raise Problem(404, Reason.of("file_not_found", file=name[:80]))
-    return FileResponse(
-        paths[name], headers={"Cache-Control": "max-age=86400" if name == "plotly.min.js" else "no-cache"}
-    )
+    content, etag = _read_static_file(paths[name], paths[name].stat().st_mtime_ns)
+    headers = {"Cache-Control": "max-age=86400" if name == "plotly.min.js" else "no-cache", "ETag": etag}
+    if etag in request.headers.get("if-none-match", ""):
+        return Response(status_code=304, headers=headers)
+    return Response(content, headers=headers, media_type=mimetypes.guess_type(name)[0] or "text/plain")
 
 
 async def handle_not_found(request: Request, error: Exception) -> Response:

@@ -103,3 +103,11 @@ def test_static_files_are_served_locally(bench: Bench) -> None:
         assert bench.client(None).get(f"/static/{name}").status_code == 200
     for name in ("nothing.js", "..%2Fwords%2Fcommon.json", "%2Fetc%2Fpasswd"):
         assert bench.client(None).get(f"/static/{name}").status_code == 404
+
+
+def test_a_static_file_is_sent_again_only_for_another_etag(bench: Bench) -> None:
+    browser = bench.client(None)
+    cached = {"If-None-Match": browser.get("/static/muster.js").headers["ETag"]}
+    assert browser.get("/static/muster.js", headers=cached).status_code == 304
+    other = browser.get("/static/style.css", headers=cached)
+    assert (other.status_code, other.headers["Content-Type"]) == (200, "text/css; charset=utf-8")
