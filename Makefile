@@ -4,7 +4,9 @@ find_python = $(shell $(1) -c "import $(2)" 2>/dev/null && echo $(1))
 PYTHON ?= $(or $(call find_python,/usr/bin/python3.11,ensurepip),$(call find_python,python3.11,sys),python3.12)
 VENV := .venv
 BIN := $(VENV)/bin
+RUNTIME_STAMP := $(VENV)/.runtime
 STAMP := $(VENV)/.installed
+SYNC := $(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --python $(BIN)/python
 DOCS_VENV := .venv-docs
 TOOLS := .tools
 JS_TOOLS := $(TOOLS)/javascript
@@ -14,9 +16,8 @@ DEBIAN_PACKAGES = $(shell cat deploy/apt.txt) $(if $(shell command -v npm),,npm)
 SHELL := /bin/bash
 # Folders that `make check` skips, because importing MindSpore and MLflow takes seconds.
 SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes tests/conformance tests/cuda
-# `make check`, the rest of `make test`, and `make test-mechanisms` divide the tests of CI by their markers.
-RANKS := mindspore or ray or cluster or release
-SLOW := slow or postgres or browser
+# `make check`, the demo's test and `make test-mechanisms` divide the tests of CI by their markers.
+NOT_QUICK := slow or system or postgres or browser or mindspore or ray or cluster or release
 NOT_CI := endurance or arm
 # Starts the slowest files first; see tests/durations.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
@@ -25,8 +26,8 @@ SAMPLE := --sample
 SUITE = $(BIN)/pytest -q $(SAMPLE) --record-failures
 # Three workers keep two cores busy. A fourth only prolongs each test, and with it the polling of its service.
 TEST_WORKERS ?= 3
-# Two fifths of the installed source. Python compiles these modules when they are first imported.
-RARELY_IMPORTED := /(tests?|plotly|databricks|fontTools|moto|ray/(rllib|serve|data|train|tune|llm))/
+# Python compiles these large packages only when they are first imported.
+RARELY_IMPORTED := /(tests?|plotly|databricks|ray/(rllib|serve|data|train|tune|llm))/
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -34,18 +35,24 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 24
 
-setup: $(STAMP) ## install the locked requirements into .venv (1.2 GB download, 4.2 GB on disk); PYTHON=python3.12 selects the Python
+setup: runtime $(STAMP) ## install the runtime and development packages into .venv; PYTHON=python3.12 selects the Python
+
+$(STAMP): deploy/requirements.txt $(RUNTIME_STAMP)
+	$(SYNC) $<
+	@touch $@
+
+runtime: $(RUNTIME_STAMP) ## install only what the muster command and the demo need
 ifeq ($(origin PYTHON),command line)
 	@test "$$($(PYTHON) -V | cut -d. -f1,2)" = "$$($(BIN)/python -V | cut -d. -f1,2)" || \
 	  { echo "$(VENV) already has $$($(BIN)/python -V); run make clean to replace it"; exit 2; }
 endif
 
-$(STAMP): deploy/requirements.txt deploy/bootstrap.txt
+$(RUNTIME_STAMP): deploy/runtime.txt deploy/bootstrap.txt
 	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) was not found; install Python 3.11 or 3.12 with venv"; exit 2; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] not in ((3, 11), (3, 12)) and "$(PYTHON) is not Python 3.11 or 3.12; set PYTHON")'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r deploy/bootstrap.txt
-	$(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --python $(BIN)/python deploy/requirements.txt
+	$(SYNC) $<
 	$(BIN)/python -W ignore -m compileall -q -j 0 -x '$(RARELY_IMPORTED)' $(VENV)/lib
 	@printf '#!/bin/sh\nPYTHONPATH="%s" exec "%s/python" -P -m api.cli "$$@"\n' "$(CURDIR)" "$(CURDIR)/$(BIN)" > $(BIN)/muster
 	@chmod +x $(BIN)/muster
@@ -72,7 +79,7 @@ $(DOCS_VENV)/.installed: deploy/docs.txt
 	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
 	@touch $@
 
-demo: setup ## kill two ranks, rescale twice, and compare the weights with an uninterrupted run
+demo: runtime ## kill two ranks, rescale twice, and compare the weights with an uninterrupted run
 	PYTHONPATH=. $(BIN)/python examples/demo.py
 
 demo-npu: cann ## run the demo on emulated Ascend NPUs; needs g++
@@ -81,7 +88,7 @@ demo-npu: cann ## run the demo on emulated Ascend NPUs; needs g++
 	  variables=$$(PYTHONPATH=. $(BIN)/python -m tests.cann.node "$$node" --devices 3) && eval "$$variables" && \
 	  $(BIN)/python examples/demo.py --device npu
 
-check: setup ## check formatting, lint, types and import contracts, and run the quick tests (limit: 1 minute)
+check: setup ## check formatting, lint, types and import contracts, and run the quick tests
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint quick
 
 lint:
@@ -90,7 +97,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(SUITE) -n logical --dist worksteal -m "not ($(SLOW) or $(RANKS) or claim or $(NOT_CI))" $(SLOW_IMPORTS:%=--ignore=%)
+	$(SUITE) -n logical --dist worksteal -m "not ($(NOT_QUICK) or demo or $(NOT_CI))" $(SLOW_IMPORTS:%=--ignore=%)
 
 lint-js: $(JS_TOOLS)/.installed ## lint and type-check the web UI's JavaScript; needs npm
 	$(JS_TOOLS)/node_modules/.bin/biome lint --error-on-warnings api/web/static
@@ -108,7 +115,7 @@ one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py
 cann: setup ## build the CANN emulator of the tests into .tools/cann; needs g++
 	PYTHONPATH=. $(BIN)/python -m tests.cann.build
 
-system: # Debian packages for the tests and benchmarks
+system: ## install the Debian packages of make test-mechanisms and make bench; needs root
 	@missing=$$(dpkg-query -W -f='$${Package} $${db:Status-Status}\n' $(DEBIAN_PACKAGES) 2>&1 | grep -v ' installed$$' || true); \
 	if [ -n "$$missing" ]; then \
 	  if [ $$(id -u) = 0 ]; then apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends $(DEBIAN_PACKAGES); \
@@ -133,12 +140,12 @@ micromamba create --quiet --yes --always-copy --override-channels -c conda-forge
 @touch $@
 endef
 
-test: system check lint-js ## run the checks, the fast tests, and a real run for each feature that the README or the manual lists (limit: 15 minutes)
-	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
+test: check ## run the checks, the quick tests, and a real job with kills and rescales; needs no root
+	$(SUITE) -m "demo and not ($(NOT_CI))" tests/e2e/test_demo.py
 
-test-mechanisms: system setup cann ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 45 minutes)
+test-mechanisms: system setup cann lint-js ## run the rest of CI; needs root and the Git history, and installs Debian packages and PyTorch
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
-	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
+	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(NOT_QUICK)) and not (demo or $(NOT_CI))"
 
 test-all: ## run make test and make test-mechanisms with every case instead of a sample
 	@$(MAKE) --no-print-directory SAMPLE= test test-mechanisms
@@ -158,23 +165,15 @@ test-image endurance: DEBIAN_PACKAGES += buildah debootstrap
 test-image: system setup ## build the Dockerfile with Buildah, and run the Compose services from the image; needs root and Debian 12
 	$(BIN)/pytest -q --durations=5 tests/deploy/test_built_image.py
 
+# These files load all cores, need 15 GB of memory, or depend on timing.
+ALONE := tests/e2e/test_false_alarms.py tests/e2e/test_large_models.py tests/nodes/test_bad_nodes.py tests/nodes/test_soak.py
 endurance: system setup tools test-arm ## run the long tests that CI omits (hours on two cores)
-	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance
-	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
-	PYTHONPATH=. $(BIN)/python -m benchmarks.bad_nodes --check
-	PYTHONPATH=. $(BIN)/python -m benchmarks.environments --check
-	PYTHONPATH=. $(BIN)/python -m benchmarks.conformance --check --only examples operators zoo
+	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance $(ALONE:%=--ignore=%)
+	$(BIN)/pytest -q -m endurance $(ALONE)
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
-BENCHMARKS ?= $(shell PYTHONPATH=. $(BIN)/python -m benchmarks.publish --list)
-bench: system setup $(TOOLS)/bin/weed ## run the benchmarks on an idle machine and update docs/performance.md; fails at the end if any missed a goal
-	@failed=; for name in $(BENCHMARKS); do \
-	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check --record || failed="$$failed $$name"; done; \
-	PYTHONPATH=. $(BIN)/python -m benchmarks.publish || failed="$$failed publish"; \
-	test -z "$$failed" || { echo "failed or missed a goal:$$failed"; exit 1; }
-
-bench-quick: setup ## compare startup, step times and weights with the last two releases
-	PYTHONPATH=. $(BIN)/python -m benchmarks.releases --check
+bench: system cann ## run the scoreboard on an idle machine, and update docs/performance.md; ROWS="kill rescale" runs only these rows
+	PYTHONPATH=. $(BIN)/python -m benchmarks $(ROWS)
 
 fmt: setup ## format the code and fix lint errors
 	$(BIN)/ruff format . && $(BIN)/ruff check --fix .
@@ -182,4 +181,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo demo-npu check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench bench-quick fmt clean
+.PHONY: help setup runtime package lock docs demo demo-npu check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean

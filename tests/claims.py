@@ -1,4 +1,4 @@
-"""The real runs that `make test` makes for each feature that the docs claim. tests/unit/test_claims.py checks them."""
+"""The real runs that CI makes for each feature that the docs claim. tests/unit/test_claims.py checks them."""
 
 README_CLAIMS = {
     "Lose a rank or a node, and keep training.": [

@@ -15,7 +15,6 @@ from typer.main import get_command
 from api.cli.overview import CompactHelp
 from service.proxies import bypass_proxies
 from tests.changes import is_touched, list_changed_files
-from tests.claims import CLAIM_TESTS, list_selectors
 from tests.durations import (
     COLLECTED,
     CURRENCY_TEST,
@@ -106,15 +105,13 @@ def pytest_collection():
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the markers that follow from tests/claims.py, repeats.py and durations.json, before `-m` reads them."""
+    """Add the markers that follow from tests/repeats.py and durations.json, before `-m` reads them."""
     if mechanism := find_mechanism(item.nodeid):
         item.add_marker(mechanism.sample, append=False)
     if item.get_closest_marker("sample"):
         item.config.stash[SAMPLED].add(item.nodeid)
     item.config.stash[RUNS_ALWAYS][item.nodeid] = runs_always(item)
     item.config.stash[COLLECTED][item.nodeid] = needs_entry(item)
-    if list_selectors(item.nodeid) & CLAIM_TESTS:
-        item.add_marker("claim")
     if item.nodeid in RECORDED or item.nodeid.startswith(SLOW_FOLDERS):
         item.add_marker("slow")
 
@@ -141,8 +138,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         omitted.update(item for item in items if item.nodeid == CURRENCY_TEST)
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
-    ray_files = {get_file(item.nodeid) for item in items if item.get_closest_marker("ray")}
-    files = order_files(estimate_seconds(RECORDED, [item.nodeid for item in items]), ray_files)
+    service_files = {get_file(item.nodeid) for item in items if "muster" in item.fixturenames}
+    files = order_files(estimate_seconds(RECORDED, [item.nodeid for item in items]), service_files)
     items.sort(key=lambda item: files.index(get_file(item.nodeid)))
 
 

@@ -87,18 +87,18 @@ def sum_by_file(seconds: Mapping[str, float]) -> Counter:
     return totals
 
 
-def order_files(seconds: Mapping[str, float], ray_files: Collection[str]) -> list[str]:
+def order_files(seconds: Mapping[str, float], service_files: Collection[str]) -> list[str]:
     """Return the files of these tests in the order in which the workers take them.
 
     The slowest files start first, so that all workers finish at about the same time. The end-to-end files stay
-    together, because a worker stops its service when it leaves their folder. Those that need no Ray cluster come
-    before the `ray_files`, because an idle service takes up to a tenth of a core.
+    together, because a worker stops its service when it leaves their folder. Those that do not use it come
+    before the `service_files`, because an idle service takes up to a tenth of a core.
     """
     totals = sum_by_file(seconds)
 
     def choose_group(file: str) -> int:
         if file.startswith("tests/e2e/"):
-            return 2 if file in ray_files else 1
+            return 2 if file in service_files else 1
         return 0 if totals[file] > LONG_FILE_SHARE * totals.total() else 3
 
     return sorted(totals, key=lambda file: (choose_group(file), -totals[file], file))

@@ -22,7 +22,7 @@ TEMPLATE = "empty"
 def tool(name: str) -> str:
     """Return the path of a tool of the newest installed PostgreSQL."""
     found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
-    assert found, f"{name} is not there; `make test` installs deploy/apt.txt"
+    assert found, f"{name} is not there; `make system` installs deploy/apt.txt"
     return str(found[-1])
 
 

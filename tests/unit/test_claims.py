@@ -1,18 +1,17 @@
-"""Each feature that the docs claim has a real run in `make test`, and CI runs each test once."""
+"""Each feature that the docs claim has a real run in CI, and CI runs each test once."""
 
 import os
 import re
 import subprocess
-import sys
 from itertools import product
 
 import pytest
 
 from service.settings import ROOT
 from tests.claims import CLAIM_TESTS, CLAIMS, list_selectors
-from tests.durations import get_file
+from tests.durations import COLLECTED, get_file, has_whole_files
 
-MARKERS = "mindspore", "ray", "slow", "postgres", "browser", "cluster", "release", "claim", "endurance", "arm"
+MARKERS = "mindspore ray slow system postgres browser cluster release demo endurance arm"
 
 
 def read_selections(*targets):
@@ -30,20 +29,20 @@ def test_the_table_lists_the_features_of_each_page(page):
     assert all(CLAIMS[page].values())
 
 
-@pytest.mark.slow
-def test_make_test_trains_real_ranks_for_each_claim():
-    selection = f"({read_selections('test')[-1]}) and mindspore"
-    files = sorted(set(map(get_file, CLAIM_TESTS)))
-    command = [sys.executable, "-m", "pytest", "-q", "--collect-only", "--sample", "-m", selection, *files]
-    listed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTEST_ADDOPTS": ""}, text=True)
-    selected = {selector for test in listed.splitlines() for selector in list_selectors(test)}
-    assert CLAIM_TESTS - selected == set()
+@pytest.mark.slow  # `make check` does not collect the folders of the real-rank tests
+def test_every_ci_run_trains_real_ranks_for_each_claim(request):
+    collected = request.config.stash[COLLECTED] if has_whole_files(request.config) else {}
+    files = set(map(get_file, collected))
+    trained = {name for test, always_trains in collected.items() if always_trains for name in list_selectors(test)}
+    assert [test for test in CLAIM_TESTS if not (ROOT / get_file(test)).exists()] == []
+    assert [test for test in CLAIM_TESTS - trained if get_file(test) in files] == []
 
 
 def test_ci_selects_each_test_once_whatever_its_markers():
-    targets = re.findall(r"^(?:exec )?make (\S+)$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    markers = MARKERS.split()
+    targets = re.findall(r"^[^#\n]*\bmake (\S+)$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     selections = [compile(text, "Makefile", "eval") for text in read_selections(*targets)]
-    for values in product((False, True), repeat=len(MARKERS)):
-        marked = dict(zip(MARKERS, values, strict=True))
+    for values in product((False, True), repeat=len(markers)):
+        marked = dict(zip(markers, values, strict=True))
         runs = sum(eval(selection, {}, marked) for selection in selections)  # noqa: S307
         assert runs == (0 if marked["endurance"] or marked["arm"] else 1), marked

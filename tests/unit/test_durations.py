@@ -47,6 +47,6 @@ def test_durations_are_updated_and_those_of_obsolete_and_fast_tests_are_dropped(
 
 
 def test_long_files_start_first_and_end_to_end_files_stay_together():
-    ray_files = {"tests/e2e/b.py": 200, "tests/e2e/a.py": 1}
-    files = {"tests/nodes/a.py": 100, "tests/e2e/page.py": 2, **ray_files, "tests/b.py": 3, "tests/a.py": 0}
-    assert order_files({f"{file}::test": files[file] for file in sorted(files)}, ray_files) == list(files)
+    service_files = {"tests/e2e/b.py": 200, "tests/e2e/a.py": 1}
+    files = {"tests/nodes/a.py": 100, "tests/e2e/page.py": 2, **service_files, "tests/b.py": 3, "tests/a.py": 0}
+    assert order_files({f"{file}::test": files[file] for file in sorted(files)}, service_files) == list(files)
