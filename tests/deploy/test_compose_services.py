@@ -16,7 +16,7 @@ from service.settings import load_settings, read_token
 from service.store.engine import open_engine
 from service.store.queries import Queries
 from tests.deploy.image import Containers, Image
-from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.isolation.installation import public_folder
 from tests.network import needs_root, switched
@@ -102,7 +102,8 @@ def live(muster: Muster, second: Client, servers: tuple[Postgres, Postgres], sec
     fail_over_without_loss((first, second), job, primary, standby, seconds)
     fail_over_with_loss(muster, job, standby, primary)
 
-    (gate / "held").unlink()
+    wait_step(muster, job, first.job(job)["step"] + 2)
+    release_on_one_rank(muster, job, gate)
     ended = second.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert ended["result"]["weights_sha256"] == undisturbed(TINY, **LONG)["weights_sha256"]

@@ -1,5 +1,6 @@
 """End-to-end test helpers: wait for a job, inject faults, and compare with a baseline run."""
 
+import hashlib
 import json
 import os
 import signal
@@ -11,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from service.settings import load_settings
+from service.settings import ROOT, load_settings
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.service_fixture import Muster
@@ -28,13 +29,26 @@ AT_MOST_TWO: Json = {"initial": 2, "min": 1, "max": 2}
 
 
 def undisturbed(code: Path, **changes: Any) -> Json:
-    """Return the result of a local single-rank baseline run, cached across tests."""
+    """Return the result of a local single-rank baseline run, which the tests of one session share."""
     changes.pop("pace_ms", None)  # it only adds sleeps
-    return _undisturbed(code, json.dumps(changes, sort_keys=True))
+    return _share_baseline(code, json.dumps(changes, sort_keys=True))
 
 
 @cache
-def _undisturbed(code: Path, changes: str) -> Json:
+def _share_baseline(code: Path, changes: str) -> Json:
+    """Return a baseline from another xdist worker of this session, or train it and store it for them."""
+    if not (session := os.environ.get("PYTEST_XDIST_TESTRUNUID")):
+        return _train_baseline(code, changes)
+    path = ROOT / ".artefacts" / "baselines" / session / hashlib.sha256(f"{code} {changes}".encode()).hexdigest()
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        staged = path.with_suffix(f".{os.getpid()}")
+        staged.write_text(json.dumps(_train_baseline(code, changes)))
+        staged.replace(path)
+    return json.loads(path.read_text())
+
+
+def _train_baseline(code: Path, changes: str) -> Json:
     with TemporaryDirectory() as folder:
         ended = run_local(read_spec(code) | json.loads(changes), code, 1, Path(folder), servers=SERVERS).result
     return {"weights_sha256": ended.weights_sha256, "ledger": ended.ledger, "samples": ended.samples}
@@ -48,6 +62,12 @@ def held(folder: Path, pause: float = 0.05) -> Json:
     """
     (folder / "held").touch()
     return {"fault": "held", "folder": str(folder), "pause": pause}
+
+
+def release_on_one_rank(muster: Muster, job: str, folder: Path) -> None:
+    """Release a held job with hundreds of steps left. Ranks that share cores would wait for each other in each."""
+    muster.client.scale(job, 1)
+    (folder / "held").unlink()
 
 
 def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
@@ -101,9 +121,11 @@ def wait_ranks(muster: Muster, job: str, ranks: int) -> None:
     def there() -> bool:
         found = muster.client.job(job)
         assert found["phase"] not in ("SUCCEEDED", "FAILED"), f"ended at step {found['step']}: {found['reason']}"
+        if found["phase"] != "RUNNING":
+            return False
         # A generation's ranks are shown a moment after the generation itself.
         shown = [row["generation"] for row in muster.client.rows(job, "ranks")]
-        return bool(found["phase"] == "RUNNING" and shown == [found["generation"]] * ranks)
+        return shown == [found["generation"]] * ranks
 
     eventually(there, 180)
 

@@ -29,6 +29,8 @@ QUIET = ("--disable-background-networking", "--disable-component-update", "--dis
 """Flags that disable Chromium's background network access."""
 NO_GPU = ("--disable-gpu", "--disable-software-rasterizer")
 """Flags that disable the emulation of a GPU, which no page needs."""
+SHORT_LIVED = "--js-flags=--no-turbofan --no-maglev --no-flush-bytecode --min-semi-space-size=32"
+"""A test leaves a page before V8's optimizing compilers and frequent garbage collections pay off."""
 
 
 def listen() -> socket.socket:
@@ -73,7 +75,8 @@ def chromium() -> Iterator[Browser]:
         subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("no_netlink.c")], check=True)
         environment = os.environ | {"LD_PRELOAD": library}
         rule = f"--host-resolver-rules=MAP {NAME} 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, *NO_GPU, rule], env=environment)
+        flags = [*QUIET, *NO_GPU, SHORT_LIVED, rule]
+        browser = playwright.chromium.launch(executable_path=path, args=flags, env=environment)
         yield browser
         browser.close()
 

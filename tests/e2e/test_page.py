@@ -19,6 +19,11 @@ from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.browser]
 LIMIT = 60_000
+REDRAW_LESS = """() => {
+  const schedule = window.setTimeout;
+  window.setTimeout = (act, delay, ...rest) => schedule(act, delay === 2000 ? 8000 : delay, ...rest);
+}"""
+"""Until its next load, the job page redraws its charts every eight seconds instead of every two."""
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +74,7 @@ def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_
     page.locator("dialog input[type=number]").fill("3")
     page.get_by_role("button", name="Confirm").click()
     expect(page.locator("#facts")).to_contain_text("target: 3", timeout=3_000)
+    page.evaluate(REDRAW_LESS)
     expect(page.locator("#ranks tbody tr")).to_have_count(3, timeout=3 * LIMIT)
     expect(page.locator("#timeline svg")).to_be_visible()
     expect(page.locator(".chart .plotly").first).to_be_visible()

@@ -19,7 +19,7 @@ import pytest
 
 from api.client import of_script
 from service.settings import ROOT, load_settings
-from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_gone, wait_ranks, wait_step
+from tests.e2e.jobs import ONE, held, lived, release_on_one_rank, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.machines import HEAD, Machines, machines
 from tests.messages import has_code, pattern
@@ -33,8 +33,8 @@ from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
-LONG: dict[str, Any] = {"epochs": None, "steps": 450}
-"""Lasts ten minutes while it is held, and the faults take about one on an idle machine."""
+LONG: dict[str, Any] = {"epochs": None, "steps": 500}
+"""Lasts ten minutes while it is held, and the faults take about one. The Compose test has the same baseline."""
 SHORT: dict[str, Any] = {"epochs": None, "steps": 150}
 RANKS = 3
 
@@ -194,7 +194,8 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, fau
 
     FAULTS[faults](cluster, muster, job)
 
-    (tmp_path / "held").unlink()
+    back(muster, job, 2)
+    release_on_one_rank(muster, job, tmp_path)
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert ended["steps_redone"] == 0
