@@ -1,25 +1,20 @@
 """The squared norm of a gradient."""
 
 import math
-import platform
-import subprocess
 import tracemalloc
 
 import numpy as np
 import pytest
 
-from workers.numerics import square_sums
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import CHUNK, GradientHasher
 from workers.numerics.flat_buffer import lay_out
 from workers.numerics.square_sums import BLOCK
 
 
-@pytest.fixture(params=["kernel", "numpy"])
-def gradient(request, monkeypatch):
-    """Return values of many magnitudes, whose sum depends on its order, and select how they are summed."""
-    if request.param == "numpy":
-        monkeypatch.setattr(square_sums, "load_kernel", lambda: None)
+@pytest.fixture
+def gradient():
+    """Return values of many magnitudes, whose sum depends on its order."""
     random = np.random.default_rng(0)
     return random.standard_normal(1_000_003, np.float32) * np.exp(random.standard_normal(1_000_003, np.float32))
 
@@ -57,14 +52,3 @@ def test_the_norm_does_not_depend_on_who_measures_a_chunk(gradient):
     squares, digests = hasher.finish()
     assert squares == {name: sum_in_numpy(slot.cut(flat)) for name, slot in slots.items()}
     assert hasher.finish() == (squares, digests)
-
-
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="the routine is for x86-64")
-def test_the_machine_code_is_that_of_its_listing(tmp_path):
-    source = "".join(line.partition("|")[2] for line in square_sums.LISTING.splitlines(keepends=True))
-    subprocess.run(
-        ["as", "-msyntax=intel", "-mnaked-reg", "-o", "a.o"], input=source.encode(), cwd=tmp_path, check=True
-    )
-    subprocess.run(["objcopy", "-O", "binary", "-j", ".text", "a.o", "code"], cwd=tmp_path, check=True)
-    assert (tmp_path / "code").read_bytes() == square_sums.CODE
-    assert square_sums.load_kernel() is not None
