@@ -6,7 +6,6 @@ It needs no cooperation from the rank. The decision rules are in hang_rules.py.
 import contextlib
 import platform
 import re
-import struct
 import subprocess
 import sys
 import time
@@ -23,7 +22,6 @@ from workers.common.wire.reports import IN_STEPS, RankReport, Stuck
 from workers.host.hang_rules import (
     BLAMELESS_ACTIVITIES,
     EARLY_ACTIVITIES,
-    MAX_USUAL_STEPS,
     ProcessCounters,
     ProcessSample,
     SampleHistory,
@@ -41,9 +39,7 @@ STACK_TIMEOUT_SECONDS = 2.0
 MAX_STACK_CHARACTERS = 6000
 MAX_OUTPUT_CHARACTERS = 1000
 CLOCK_NANOSLEEP = 115 if platform.machine() == "aarch64" else 230
-SLEEP_CALL = re.compile(rb"%d 0x1 0x1 (\w+) " % CLOCK_NANOSLEEP)
-"""The system call of `time.sleep`. Its arguments are CLOCK_MONOTONIC, TIMER_ABSTIME and the deadline's address."""
-TIMESPEC = struct.Struct("qq")
+"""The number of the system call behind `time.sleep`. Waits for locks, queues and sockets use other calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +105,11 @@ class HangWatcher:
         if not has_early_timeout or not pids:
             return sample
         is_overdue = self._history is not None and self._history.pauses.current > self._step_seconds
-        sleep_seconds = read_sleep_seconds(pids[0]) if sample.phase is Activity.FETCH else 0.0
         return replace(
             sample,
             thread_states=_read_thread_states(pids if is_overdue else ()),
             counters=read_process_counters(pids),
-            is_in_short_sleep=0 < sleep_seconds < MAX_USUAL_STEPS * self._step_seconds,
+            is_sleeping=sample.phase is Activity.FETCH and _is_sleeping(pids[0]),
         )
 
     def _with_evidence(self, stuck: Stuck) -> Stuck:
@@ -165,14 +160,11 @@ def read_process_counters(pids: Sequence[int]) -> ProcessCounters:
     return ProcessCounters(io_bytes, resident_bytes, waits)
 
 
-def read_sleep_seconds(pid: int) -> float:
-    """Return the remaining seconds of the main thread's `time.sleep`, or 0. Like py-spy, this needs ptrace access."""
-    with contextlib.suppress(OSError, struct.error):
-        if call := SLEEP_CALL.match(read_private(Path(f"/proc/{pid}/syscall"))):
-            deadline = read_private(Path(f"/proc/{pid}/mem"), int(call[1], 16), TIMESPEC.size)
-            seconds, nanoseconds = TIMESPEC.unpack(deadline)
-            return float(seconds + nanoseconds / 1e9 - time.clock_gettime(time.CLOCK_MONOTONIC))
-    return 0.0
+def _is_sleeping(pid: int) -> bool:
+    """Return whether the main thread is in a sleep call. Like py-spy, this needs ptrace permission."""
+    with contextlib.suppress(OSError):  # the process ended meanwhile, or the kernel does not report system calls
+        return read_private(Path(f"/proc/{pid}/syscall")).startswith(b"%d " % CLOCK_NANOSLEEP)
+    return False
 
 
 def _find_computation(page: Path, phase: Activity, counter: int) -> tuple[Activity, int]:

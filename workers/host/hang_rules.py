@@ -86,8 +86,8 @@ class ProcessSample:
     """The states of all threads in the process tree. Read only during a pause that is longer than a typical step."""
     counters: ProcessCounters = ProcessCounters()
     """Read only where the early timeout applies."""
-    is_in_short_sleep: bool = False
-    """Whether the training thread sleeps, with less than MAX_USUAL_STEPS steps of that sleep left."""
+    is_sleeping: bool = False
+    """Whether the training thread is in a sleep call, which ends by itself. Read only while it loads data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +159,7 @@ def _polls(last: ProcessSample, sample: ProcessSample) -> bool:
     # A thread in an infinite loop blocks too, whenever another thread takes the GIL.
     is_waiting = sample.state == "S" and sample.cpu - last.cpu < STARVED_CORES * (sample.at - last.at)
     has_woken = is_waiting and sample.counters.waits != last.counters.waits
-    return sample.phase is Activity.FETCH and (has_woken or sample.is_in_short_sleep)
+    return sample.phase is Activity.FETCH and (has_woken or sample.is_sleeping)
 
 
 def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck | None:

@@ -67,27 +67,21 @@ def _read_process(pid: int, tag: int) -> TeamProcess | None:
         return None
 
 
-def read_private(path: Path, offset: int = 0, size: int = -1) -> bytes:
+def read_private(path: Path) -> bytes:
     """Read a file in /proc, if necessary as its owner, because containers lack CAP_SYS_PTRACE. Empty if that fails."""
     with suppress(PermissionError):
-        return _read_range(path, offset, size)
+        return path.read_bytes()
     owner = path.parent.stat()
     # These ids change only for this thread.
     gid = LIBC.setfsgid(owner.st_gid)
     uid = LIBC.setfsuid(owner.st_uid)
     try:
-        return _read_range(path, offset, size)
+        return path.read_bytes()
     except PermissionError:
         return b""
     finally:
         LIBC.setfsuid(uid)
         LIBC.setfsgid(gid)
-
-
-def _read_range(path: Path, offset: int, size: int) -> bytes:
-    with path.open("rb", buffering=0) as file:
-        file.seek(offset)
-        return file.read(size)
 
 
 def measure_memory(processes: Collection[TeamProcess], limit: float) -> int:

@@ -231,9 +231,17 @@ def test_progress_of_a_real_process_restarts_the_early_timeout(page, watch, chil
 
 
 @pytest.mark.parametrize(
-    ("call", "is_hang"), [("time.sleep(150)", False), ("time.sleep(3600)", True), ("threading.Event().wait()", True)]
+    ("phase", "call", "steps"),
+    [
+        (Activity.FETCH, "time.sleep(150)", 20),
+        (Activity.FETCH, "from time import sleep; sleep(3600)", 20),
+        (Activity.COMPUTE, "time.sleep(150)", 8),
+        (Activity.FETCH, "threading.Event().wait()", 8),
+    ],
+    ids=["a sleep", "a long sleep", "a sleep in a pass", "a deadlock"],
 )
-def test_a_sleep_that_ends_within_20_steps_is_no_hang(page, watch, child, call, is_hang):
+def test_only_a_sleeping_dataset_is_exempt_from_the_early_timeout(page, watch, child, phase, call, steps):
     child.run(f"print(flush=True); {call}")
-    page.enter(Activity.FETCH, 7)
-    assert (watch(80, 9, child.pids) is not None) == is_hang
+    page.enter(phase, 7)
+    assert watch(9 * steps, 9, child.pids) is None
+    assert watch(8, 9, child.pids) == ("idle", phase.name.lower())
