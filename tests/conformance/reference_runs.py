@@ -12,7 +12,6 @@ from workers.common.local_spec import validate, work_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.forks import FIXED
 from workers.common.wire.reports import Verdict
-from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.recordings import ReferenceRequest, list_recordings
 from workers.host.environment import QUIET
 
@@ -32,7 +31,7 @@ def run_references(requests, folder):
 
 
 def main():
-    with freeze_imports(), deferring_scipy():  # as in the reference process
+    with freeze_imports():  # as in the reference process
         import workers.conformance.reference.verdicts  # noqa: F401
     from workers.conformance.__main__ import check, compare
 

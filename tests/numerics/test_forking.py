@@ -19,6 +19,7 @@ from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.service_fixture import has_ended
 from workers.common.errors import ForkFailed
+from workers.common.wire.forks import JOB_PYTHONPATH
 from workers.host import forking
 from workers.host.environment import MARK, environment
 from workers.host.forking import ForkServers
@@ -174,30 +175,27 @@ def test_ranks_import_mindspore_themselves_if_it_starts_threads(tmp_path: Path, 
     rank.forked.server.close()
 
 
-USE_SCIPY = """
+PRELOAD = """
 import gc, inspect, sys
+from pathlib import Path
 from workers.rank.fork_server import PROGRAM, load
 
 load(PROGRAM)
-assert gc.isenabled() and "scipy" not in sys.modules
+assert gc.isenabled() and "scipy.io" in sys.modules
 assert sys.modules["mindspore"].__file__ in inspect.modulesbyfile
 tables = {name.split(".")[3] for name in sys.modules if name.startswith("mindspore.ops._op_impl.")}
 assert "cpu" in tables and "aicpu" not in tables, tables
-import numpy as np
-from mindspore.dataset.engine.datasets_vision import loadmat
-from mindspore.train import HausdorffDistance
+from workers.compute.loading import context
 
-first, second = np.zeros((2, 6, 6), int)
-first[0, 0] = second[3, 4] = 1
-metric = HausdorffDistance()
-metric.update(first, second, 1)
-assert metric.eval() == 5
-from scipy.io import savemat
-
-savemat(sys.argv[1], {"x": 7})
-assert loadmat(sys.argv[1])["x"] == 7
+assert context.load("program:build", Path(sys.argv[1]))(None) == "vendored"
 """
 
 
-def test_scipy_is_imported_on_first_use(tmp_path):
-    subprocess.run([sys.executable, "-c", USE_SCIPY, tmp_path / "x.mat"], cwd=ROOT, check=True)
+def test_the_server_preloads_mindspore_and_a_program_keeps_its_own_scipy(tmp_path):
+    package = tmp_path / "vendor" / "scipy"
+    package.mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "io.py").write_text("def loadmat(path): return 'vendored'")
+    (tmp_path / "program.py").write_text("from scipy.io import loadmat as build")
+    env = os.environ | {JOB_PYTHONPATH: "vendor"}
+    subprocess.run([sys.executable, "-c", PRELOAD, tmp_path], cwd=ROOT, env=env, check=True)

@@ -30,7 +30,6 @@ BROKEN = {
     "_JitExecutor and its _graph_executor: compiled blocks": "execution: blocks",
     "mindspore._c_expression._DispatchGuardStack": "data-flow tracing",
     "mindspore.train.Model._train_process": "resuming a script",
-    "libnnacl: AdamFp32": "ctx.AdamW",
 }
 
 
@@ -47,4 +46,7 @@ def test_each_broken_interface_is_named_with_its_feature(tmp_path):
     ended = run_doctor(tmp_path, f"--device cpu --check internals --python {python}")
     assert (ended.code, ended.list_checks("BAD")) == (1, [*BROKEN, "internals"]), ended.report
     assert [name for name, feature in BROKEN.items() if feature not in ended.rows[name][1]] == []
-    assert ended.list_checks("-") == ["mindspore._c_expression.disable_multi_thread"]
+    assert ended.list_checks("-") == [
+        "mindspore._c_expression.disable_multi_thread",
+        "libnnacl: AdamFp32 in an audited release",
+    ]

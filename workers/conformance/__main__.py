@@ -16,7 +16,6 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
-from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import VERDICT_FILE, describe_error, end_with_parent, yield_to_ranks
 from workers.conformance.recordings import ReferenceRequest, get_layout, read_recording, skip
 from workers.conformance.samples import DataSurvey
@@ -24,7 +23,7 @@ from workers.conformance.samples import DataSurvey
 
 def check(request: ReferenceRequest, target: Path) -> None:
     """Survey the job's data, and keep the latest verdict in `target`."""
-    with freeze_imports(), deferring_scipy():
+    with freeze_imports():
         from .reference import verdicts  # noqa: F401 - before the fork, so that it is imported once
     survey = target.with_suffix(".survey")
     child = os.fork()

@@ -12,7 +12,6 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Checkpoint, Json, read_manifest, read_summaries, select_valid_checkpoints
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
-from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import measure_spare_memory, yield_to_ranks
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion
@@ -48,8 +47,8 @@ def complete_prompts(request: CompletionRequest, folder: Path) -> Iterator[Json]
     """Yield the greedy completion of each prompt."""
     prompts = read_evaluation_prompts(Path(request.prompts))
     export_checkpoint(request, folder)
-    with deferring_scipy():
-        from workers.inference.model import LanguageModel, start_runtime
+    from workers.inference.model import LanguageModel, start_runtime
+
     start_runtime(request.work.threads)
     chat_tokenizer = ChatTokenizer(folder, trained=read_trained_settings(folder))
     model = LanguageModel(ModelFiles(folder))

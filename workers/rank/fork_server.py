@@ -7,7 +7,6 @@ operations, because a multithreaded process cannot fork safely.
 import contextlib
 import ctypes
 import importlib
-import inspect
 import os
 import selectors
 import signal
@@ -24,7 +23,7 @@ from workers.common.collector import freeze_imports
 from workers.common.wire.devices import NO_ACCELERATORS
 from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
 from workers.common.wire.protocol import decode
-from workers.compute.internals.lazy_imports import deferring_scipy, omitting_aicpu_operators
+from workers.compute.internals.operator_tables import omitting_aicpu_operators
 
 PR_SET_PTRACER = 0x59616D61
 IDLE_POLL_SECONDS = 5.0
@@ -39,8 +38,9 @@ class ForkServer:
         self._listener = listener
         self._linger = linger
         self._kind = kind
-        self._can_fork = bool(kind.loads) and len(os.listdir("/proc/self/task")) == 1
-        """Whether the server has preloaded, and is single-threaded. A forked child would lack any other threads."""
+        is_single_threaded = len(os.listdir("/proc/self/task")) == 1  # a forked child would lack any other threads
+        self._can_fork = bool(kind.loads) and is_single_threaded and can_set_title()
+        """Whether a child can use the preloaded modules. Otherwise it starts a new interpreter."""
         self._hosts: dict[int, socket.socket] = {}
         """The connection to each rank's host, by the rank's process id."""
         self._events = selectors.DefaultSelector()
@@ -149,10 +149,21 @@ def allow_ptrace(host: int) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(host))
 
 
+def can_set_title() -> bool:
+    """Return whether the kernel reports the addresses that `set_process_title` writes to. A sandbox may not."""
+    addresses = _read_title_addresses()
+    return bool(addresses) and all(addresses)
+
+
+def _read_title_addresses() -> list[int]:
+    """Return the start and the end of this process's command line, and those of its environment."""
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    return [int(field) for field in fields[45:49]]
+
+
 def set_process_title(role: str, mark: str, host: int) -> None:
     """Overwrite the inherited command line and environment in /proc with this rank's title and marker."""
-    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-    command, command_end, environment, environment_end = (int(field) for field in fields[45:49])
+    command, command_end, environment, environment_end = _read_title_addresses()
     variables = ctypes.string_at(environment, environment_end - environment)
     begin = variables.index(f"{MARK_PADDING}=".encode())
     size = variables.index(b"\0", begin) - begin
@@ -166,13 +177,13 @@ def load(kind: Kind) -> None:
     """Preload the modules that ranks need."""
     with freeze_imports(), contextlib.ExitStack() as stack:
         if kind == PROGRAM:  # scripts get an unmodified MindSpore
-            stack.enter_context(deferring_scipy())
             stack.enter_context(omitting_aicpu_operators())  # a rank with an accelerator imports MindSpore itself
         for name in (kind.entry, kind.loads):
             importlib.import_module(name)
         if kind == PROGRAM:
-            # The first lookup of a code object's source resolves the paths of all modules, in 0.2 s of CPU time.
-            inspect.getmodule(load.__code__)
+            from .preloading import preload  # it imports MindSpore
+
+            preload()
 
 
 def main() -> None:

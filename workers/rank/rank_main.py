@@ -39,7 +39,6 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure, Lost
 from workers.compute.device.faults import attribute_to_device
-from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.compute.transport.hccl_library import set_socket_defaults
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
@@ -95,7 +94,7 @@ def run(channel: HostChannel, work: Work) -> None:
     if work.device == "npu":
         set_socket_defaults(work.listen)
     # After the first report, because these imports take seconds in a rank that was not forked, as on an accelerator.
-    with freeze_imports(), deferring_scipy():
+    with freeze_imports():
         from ..collectives.links import listen
         from ..collectives.memory import open_memory
         from ..compute.device.arrays import LINK

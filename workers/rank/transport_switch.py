@@ -26,7 +26,7 @@ from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.device.arithmetic import adds_like_host
 from workers.compute.device.faults import is_hardware_fault
-from workers.compute.internals.runtime import read_chip_family, synchronize_streams_only
+from workers.compute.internals.runtime import probe_compute_stream, read_chip_family, synchronize_streams_only
 from workers.compute.transport.hccl import TRAFFIC, addresses_views
 from workers.compute.transport.hccl_group import HcclGroup, is_setup_blocked
 from workers.compute.transport.hccl_library import get_context
@@ -277,7 +277,7 @@ def _find_obstacle(work: Work) -> Reason:
         return Reason.of("transport_needs_whole_npus")
     if not adds_like_host(np.dtype(np.float32)):
         return Reason.of("transport_other_sums")
-    if not addresses_views():
+    if not addresses_views() or not probe_compute_stream():
         return Reason.of("transport_no_addresses")
     try:
         get_context()

@@ -14,11 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 
-import mindspore as ms
-
+from workers.compute.internals.guards import BRANCH_THREADS
 from workers.compute.internals.linking import Region, find_slots, list_regions, open_loaded, write_slot
 
-VERIFIED_SERIES = "2.10."
 LIBRARY = "libmindspore_frontend.so"
 END_OF_THREAD = b"_ZN9mindspore16ClearThreadLocalEv"
 """Each thread calls this just before it reports its end."""
@@ -44,15 +42,15 @@ def joining_branch_threads() -> Iterator[None]:
             threads.append(threading.get_native_id())
 
     with ExitStack() as hooks:
-        if can_join_threads():
-            with suppress(OSError):  # the operating system may forbid the rebinding
+        with suppress(OSError):  # the operating system may forbid the rebinding
+            if can_join_threads():
                 hooks.enter_context(calling_before(END_OF_THREAD, note_thread))
         yield
 
 
 def can_join_threads() -> bool:
     """Return whether this release of MindSpore calls the functions that the workaround intercepts."""
-    return ms.__version__.startswith(VERIFIED_SERIES) and all(map(_find_import, (END_OF_THREAD, START_OF_CLEANUP)))
+    return BRANCH_THREADS.is_met() and all(map(_find_import, (END_OF_THREAD, START_OF_CLEANUP)))
 
 
 @contextmanager

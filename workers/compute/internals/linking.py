@@ -11,6 +11,7 @@ import os
 import struct
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -40,7 +41,7 @@ def rebind_import(prefix: str | tuple[str, ...], symbol: bytes, replacement: cty
     """
     regions = list_regions(prefix)
     paths = {region.path for region in regions}
-    slots = [slot for path in paths for slot in find_slots(open_loaded(path), symbol)]
+    slots = [slot for path in paths for slot in list_slots(path, symbol)]
     for slot in slots:
         write_slot(slot, replacement, regions)
     return bool(slots) or not paths
@@ -65,6 +66,12 @@ def list_regions(prefix: str | tuple[str, ...]) -> list[Region]:
 def open_loaded(path: Path) -> ctypes.CDLL:
     """Return a handle of a library that is already loaded."""
     return ctypes.CDLL(str(path), os.RTLD_NOLOAD)
+
+
+@cache
+def list_slots(path: Path, symbol: bytes) -> tuple[int, ...]:
+    """See find_slots. The addresses stay valid in a forked child, and the handle keeps the library loaded."""
+    return tuple(find_slots(open_loaded(path), symbol))
 
 
 def find_slots(library: ctypes.CDLL, symbol: bytes) -> Iterator[int]:

@@ -6,7 +6,6 @@ place. The constants are those of oneDNN 3's C interface (dnnl_types.h and dnnl_
 
 import ctypes
 import math
-import platform
 import threading
 import weakref
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 
+from workers.compute.internals.guards import MATMUL_KERNEL
 from workers.compute.internals.thread_pools import are_kernels_inline
 from workers.numerics.state import Array
 from workers.numerics.upcasting import narrow, upcast
@@ -183,8 +183,7 @@ def _draw_half_weights() -> Array:
 def _find_library() -> Path | None:
     """Return oneDNN's path in the builds of MindSpore whose `ops.MatMul` has been compared with this module."""
     path = Path(ms.__file__).parent / "lib" / "libdnnl.so.3"
-    is_verified = ms.__version__.startswith("2.10.") and platform.machine() == "x86_64"
-    return path if is_verified and path.exists() else None
+    return path if MATMUL_KERNEL.is_met() and path.exists() else None
 
 
 @cache

@@ -15,6 +15,7 @@ from pathlib import Path
 import mindspore as ms
 from mindspore import Tensor
 
+from workers.compute.internals.guards import MEMORY_POOL
 from workers.compute.internals.linking import LIBC, Region, list_regions, open_loaded, rebind_import
 
 LIBRARY = "libmindspore_cpu.so"
@@ -43,7 +44,7 @@ _advised_bytes = [0]
 
 
 def read_pool(accessor: str) -> int:
-    """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has a different pool."""
+    """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has an unknown pool."""
     if ms.get_current_device().device_target != "CPU":
         return _read_device_pool(accessor)
     found = _find_pool()
@@ -87,7 +88,7 @@ def align_pool() -> bool:
     With `malloc`, each tensor starts 16 bytes into a cache line, which slows some matrix products by a quarter.
     """
     with suppress(OSError):  # the operating system may forbid the rebinding
-        return rebind_import(LIBRARY, b"malloc", ctypes.cast(LIBC.valloc, ctypes.c_void_p))
+        return MEMORY_POOL.is_met() and rebind_import(LIBRARY, b"malloc", ctypes.cast(LIBC.valloc, ctypes.c_void_p))
     return False
 
 
@@ -117,6 +118,8 @@ def probe_pool() -> bool:
 @cache
 def _find_pool() -> tuple[ctypes.CDLL, int] | None:
     """Follow the C++ ABI backwards: from the type's name to its type_info, its virtual table and the instance."""
+    if not MEMORY_POOL.is_met():
+        return None
     (Tensor([1.0]) + 1).asnumpy()  # the first allocation creates the pool
     region = next((each for each in list_regions(LIBRARY) if each.path.name == LIBRARY), None)
     if region is None:

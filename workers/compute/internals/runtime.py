@@ -31,6 +31,15 @@ def get_compute_stream() -> int:
     return int(read_capsule(("PyCapsule_GetPointer", ctypes.pythonapi))(capsule, None))
 
 
+def probe_compute_stream() -> bool:
+    """Return whether this release of MindSpore gives the stream's handle. Python checks the capsule's type and name."""
+    try:
+        get_compute_stream()
+    except (AttributeError, TypeError, ValueError):
+        return False
+    return True
+
+
 def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
     """Pass each value that `set_context` gets for `key` through `resolve`, for the rest of the process."""
     original = getattr(context._Context, f"set_{key}")

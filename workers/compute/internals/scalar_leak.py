@@ -11,10 +11,9 @@ from pathlib import Path
 
 import mindspore as ms
 
+from workers.compute.internals.guards import SCALAR_LEAK
 from workers.compute.internals.linking import open_loaded, rebind_import
 
-VERIFIED_VERSION = "2.10.0"
-"""In this release, LIBRARIES call SET_PERSISTENT only on new addresses, so no custom deleter is overwritten."""
 LIBRARIES = ("libmindspore_ops_cpu.so", "libmindspore_pyboost.so")
 SET_PERSISTENT = b"_ZN9mindspore6device13DeviceAddress23set_from_persistent_memEb"
 SET_DELETER = "_ZN9mindspore6device13DeviceAddress19SetDevicePtrDeleterEv"
@@ -23,7 +22,7 @@ SET_DELETER = "_ZN9mindspore6device13DeviceAddress19SetDevicePtrDeleterEv"
 @cache
 def patch_scalar_leak() -> bool:
     """Make operators free their scalar arguments, and return whether that succeeded. Results are unaffected."""
-    if ms.__version__ != VERIFIED_VERSION:
+    if not SCALAR_LEAK.is_met():
         return False
     try:
         core = open_loaded(Path(ms.__file__).parent / "lib" / "libmindspore_core.so")

@@ -163,12 +163,14 @@ FEATURES = (
     Feature(
         "measuring activation memory on CPUs",
         probes={
-            "libmindspore_cpu: CPUMemoryPool": "memory_pool:probe_pool",
+            "libmindspore_cpu: CPUMemoryPool in an audited release": "memory_pool:probe_pool",
         },
         is_required=False,
     ),
     Feature(
-        "aligned tensors on CPUs", probes={"libmindspore_cpu: malloc": "memory_pool:align_pool"}, is_required=False
+        "aligned tensors on CPUs",
+        probes={"libmindspore_cpu: malloc in an audited release": "memory_pool:align_pool"},
+        is_required=False,
     ),
     Feature(
         "the fix for leaked scalar arguments",
@@ -183,7 +185,11 @@ FEATURES = (
         is_required=False,
     ),
     Feature("faster repeated calls of a graph", {".nn.cell": "_DEFAULT_JIT_CONFIG"}, is_required=False),
-    Feature("ctx.AdamW's CPU kernel", probes={"libnnacl: AdamFp32": "adam_kernel:probe_kernel"}),
+    Feature(
+        "ctx.AdamW's faster CPU kernel",
+        probes={"libnnacl: AdamFp32 in an audited release": "adam_kernel:load_kernel"},
+        is_required=False,
+    ),
 )
 ARGUMENTS: Mapping[str, Callable[[], list[Any]]] = {
     "Model": lambda: [resolve_name("mindspore.nn:Cell")()],

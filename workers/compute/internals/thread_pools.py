@@ -14,13 +14,15 @@ import mindspore as ms
 from numpy.linalg import lapack_lite  # type: ignore[attr-defined]
 
 from workers.common.messages.reason import Reason
+from workers.compute.internals.guards import THREAD_POOLS
 from workers.compute.internals.linking import LIBC, rebind_import
 
 MAX_THREADS = 4
 """In a larger pool, MindSpore chooses the thread count of each oneDNN kernel by timing it."""
+ONEDNN = "libdnnl"
 CORE_COUNT_SYMBOLS = {
     "libmindspore": b"_ZNSt6thread20hardware_concurrencyEv",
-    "libdnnl": b"_ZN4dnnl4impl3cpu8platform22get_max_threads_to_useEv",
+    ONEDNN: b"_ZN4dnnl4impl3cpu8platform22get_max_threads_to_useEv",
 }
 """The function by which libraries count cores, by the prefix of their file names."""
 ACTIVATE_POOL = b"_ZN4dnnl4impl16threadpool_utils19activate_threadpoolEPNS_18threadpool_interop16threadpool_ifaceE"
@@ -52,11 +54,13 @@ def pin_thread_pools(threads: int) -> str:
 
 def flush_subnormals() -> Callable[[], object]:
     """Make this thread, and those that it starts later, treat subnormals as zero. Return a function that undoes it."""
+    if not THREAD_POOLS.is_met():
+        return lambda: None
     libm = ctypes.CDLL("libm.so.6")
     saved = (ctypes.c_uint32 * 8)()
     libm.fegetenv(saved)
     flushing = (ctypes.c_uint32 * 8)(*saved)
-    word, flags = FLUSH_FLAGS.get(platform.machine(), (0, 0))
+    word, flags = FLUSH_FLAGS[platform.machine()]
     flushing[word] |= flags
     libm.fesetenv(flushing)
     return lambda: libm.fesetenv(saved)
@@ -68,7 +72,7 @@ def run_kernels_inline() -> bool:
     Even a pool of one thread shares matmuls with the caller, and each of the two spins while it waits for the other.
     """
     try:
-        is_inline = _rebind("libdnnl", ACTIVATE_POOL)
+        is_inline = _rebind(ONEDNN, ACTIVATE_POOL)
     except OSError:
         return False
     if is_inline:
@@ -117,4 +121,6 @@ def rebind_core_count(prefix: str, cores: int = 1) -> bool:
 
 def _rebind(prefix: str, symbol: bytes) -> bool:
     """Replace an imported function with `pthread_getconcurrency`, which has no side effects."""
+    if not THREAD_POOLS.is_met():
+        return False
     return rebind_import(prefix, symbol, ctypes.cast(LIBC.pthread_getconcurrency, ctypes.c_void_p))

@@ -23,7 +23,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.pretrained import list_parameters
-from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
+from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules, unload_vendored_libraries
 from workers.compute.operators import ascend, decoding, fused_attention
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
@@ -51,6 +51,7 @@ def load(entry: str, code: Path) -> Callable[[Context], Any]:
     """Import `module:function` from the code folder. Raise ProgramError on failure."""
     module_name, _, function = entry.partition(":")
     prioritize_user_modules(code)
+    unload_vendored_libraries(code)
     apply_python_path(code)
     sys.path.insert(0, str(code))
     try:

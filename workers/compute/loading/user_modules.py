@@ -23,6 +23,21 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = __name__.partition(".")[0]
 RENAME_PREFIX = "muster_"
 """The prefix of the new names."""
+REPLACEABLE_LIBRARIES = "scipy", "threadpoolctl"
+"""MindSpore's import loads these, but training does not use them, so a program may bring its own copies."""
+
+
+def unload_vendored_libraries(code: Path) -> None:
+    """Remove from `sys.modules` each replaceable library of which the program has another copy."""
+    python_path = os.environ.get(JOB_PYTHONPATH, "").split(os.pathsep)
+    entries = [os.path.normpath(code / entry) for entry in ("", *python_path)]
+    for library in sys.modules.keys() & REPLACEABLE_LIBRARIES:
+        spec = PathFinder.find_spec(library, entries)
+        loaded = Path(sys.modules[library].__file__ or "").resolve()
+        is_vendored = spec and spec.origin and Path(spec.origin).resolve() != loaded
+        if is_vendored:
+            for name in [name for name in sys.modules if name.partition(".")[0] == library]:
+                del sys.modules[name]
 
 
 def apply_python_path(code: Path) -> None:

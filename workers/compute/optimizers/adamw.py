@@ -59,7 +59,7 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
     def __call__(self, gradients: Sequence[Tensor]) -> Any:
         """Apply gradients. Compiled callers use `construct` instead."""
         is_eager = not is_graph_mode() and type(self).construct is AdamW.construct
-        if is_eager and load_kernel() is not None:
+        if is_eager:
             self._update_eagerly(gradients)
             return True
         return super().__call__(gradients)
@@ -102,7 +102,7 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
             create_kernel(coefficients)(*tensors)
 
     def _select_kernel(self) -> Callable[[Coefficients], Kernel]:
-        if not LINK.is_copying:
+        if not LINK.is_copying and load_kernel() is not None:
             return create_host_kernel
         return create_fused_kernel if self.is_fused else create_portable_kernel
 
@@ -122,7 +122,7 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
 def create_adamw(operators: OperatorSelector, *arguments: Any) -> AdamW:
     """Return an AdamW that uses the fused kernel if the startup comparison accepts it."""
     optimizer = AdamW(*arguments)
-    optimizer.is_fused = load_kernel() is not None and operators.accepts(FUSED_ADAMW)
+    optimizer.is_fused = operators.accepts(FUSED_ADAMW)
     return optimizer
 
 

@@ -87,10 +87,13 @@ def _update_with_fused_kernel(*arrays: Any) -> tuple[Tensor, ...]:
 
 
 def _update_on_host(*arrays: Any) -> tuple[Tensor, ...]:
-    """The host is the reference, because CANN would have to compile the portable operator for each case."""
-    weight, mean, square, gradient = (array.copy() for array in arrays)
-    update_in_place(weight, mean, square, gradient, CASE_COEFFICIENTS)
-    return tuple(upload(array).tensor for array in (weight, mean, square))
+    """NumPy is the reference, because CANN would have to compile the portable operator for each case."""
+    weight, mean, square, gradient = arrays
+    step_size, beta1, beta2, eps, decay_factor = astuple(CASE_COEFFICIENTS)
+    mean = beta1 * mean + (1 - beta1) * gradient
+    square = beta2 * square + (1 - beta2) * gradient**2
+    weight = decay_factor * weight - step_size * mean / (np.sqrt(square) + eps)
+    return tuple(upload(np.array(array, np.float32)).tensor for array in (weight, mean, square))
 
 
 FUSED_ADAMW = FusedOperator("adamw", _update_with_fused_kernel, _update_on_host, _list_cases, tolerance=1e-5)
