@@ -70,7 +70,7 @@ def _megatron(row: dict[str, Any], most: int, cluster: ClusterSpec) -> float:
         for cut in cuts
         if of.micro_batch_count * copies * of.samples == batch
     )
-    return seconds * row["devices"] * row["teraflops"] * 1e12 / work
+    return float(seconds * row["devices"] * row["teraflops"] * 1e12 / work)
 
 
 def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, Spread, Cut]:
@@ -97,7 +97,7 @@ def _scheduled(row: dict[str, Any], name: str, cluster: ClusterSpec) -> float:
     if name in ZERO_BUBBLE:
         slot = seconds - step_seconds(*_piped(row, micro_batch_count - 1, 1), cluster)
         seconds -= (1 - ZERO_BUBBLE[name]) * (stages - 1) * slot
-    return seconds * stages * row[name] / samples / micro_batch_count
+    return float(seconds * stages * row[name] / samples / micro_batch_count)
 
 
 def peaks() -> Factors:

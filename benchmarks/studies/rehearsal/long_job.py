@@ -136,7 +136,7 @@ def fail_over(service: SimulatedService) -> None:
 def list_failures(count: int) -> list[Callable[[SimulatedService], None]]:
     """Return the failures before the last one, which happens during the failover. One of them forces a restart."""
     usual = cycle((lose_node, kill_reporter, hang_rank, kill_rank))
-    failures = list(islice(usual, count - 1))
+    failures: list[Callable[[SimulatedService], None]] = list(islice(usual, count - 1))
     if count > 4:
         failures[len(failures) // 2 | 3] = lose_partition
     return failures
@@ -144,7 +144,7 @@ def list_failures(count: int) -> list[Callable[[SimulatedService], None]]:
 
 def submit_other_job(service: SimulatedService, team: str, steps: int) -> str:
     """Submit a small job of another team."""
-    fields = {"team": team, "steps": steps, "checkpoint": {"every_steps": 50}}
+    fields: Json = {"team": team, "steps": steps, "checkpoint": {"every_steps": 50}}
     job: str = service.bench.submit(by=service.bench.operator, **fields).json()["id"]
     return job
 

@@ -12,10 +12,11 @@ from contextlib import closing
 from itertools import chain
 from multiprocessing.connection import Connection
 from pathlib import Path
+from statistics import median
+from typing import Any
 
 import numpy as np
 
-from benchmarks.report import median
 from benchmarks.studies.rehearsal.engine import TOKENS, Partition
 from benchmarks.studies.rehearsal.members import RANKS_PER_NODE, REPEATS, Command, Reading, Readings, run_members
 from benchmarks.studies.rehearsal.protocol import Cost, Outcome, Scenario
@@ -115,7 +116,7 @@ class MemberJob:
         )
         restore = None if self._generation else Restore(0)
         self._generation += 1
-        topology = {"layout": layout, "is_grid": needs_grid(len(members))}
+        topology: dict[str, Any] = {"layout": layout, "is_grid": needs_grid(len(members))}
         return encode(Plan(JOB, self._generation, 1, members, secrets.token_hex(32), restore, **topology))
 
     def advance(self, command: Command) -> Readings:
@@ -131,7 +132,7 @@ class MemberJob:
             raise RuntimeError("{1} members failed:\n{0}".format(*errors.most_common(1)[0]))
         return Readings(members, sum(part.seconds for part in parts), sum(part.threads for part in parts))
 
-    def _send(self, command: Command) -> list:
+    def _send(self, command: Command) -> list[Any]:
         for control in self._processes:
             control.send(command)
         return list(_receive_all(list(self._processes)))
@@ -159,13 +160,13 @@ class MemberJob:
         control.close()
 
 
-def _run_child(inherited: Sequence[Connection], *arguments: object) -> None:
-    for control in inherited:  # otherwise a process would not notice that the benchmark has exited
+def _run_child(inherited: Sequence[Connection], *arguments: Any) -> None:
+    for control in inherited:  # otherwise a process would not notice that its parent has exited
         control.close()
     run_members(*arguments)
 
 
-def _receive_all(controls: Sequence[Connection]) -> Iterator:
+def _receive_all(controls: Sequence[Connection]) -> Iterator[Any]:
     for control in controls:
         if not control.poll(PHASE_TIMEOUT_SECONDS):
             raise TimeoutError("some members have not ended their phase")
@@ -182,6 +183,9 @@ def rehearse(scenario: Scenario) -> Outcome:
         phases = dict(_run_phases(job))
         storage = open_job_storage(folder)
         [checkpoint] = read_lineage(storage, JOB)
+        assert isinstance(checkpoint, Checkpoint), checkpoint
+        manifest_bytes = storage.size(key(JOB, checkpoint.number))
+        assert manifest_bytes is not None, "the manifest was just read"
         readings = [member for each in phases.values() for member in each.members]
         return Outcome(
             costs={name: _summarize(name, each) for name, each in phases.items()},
@@ -190,7 +194,7 @@ def rehearse(scenario: Scenario) -> Outcome:
             connections=max(member.connections for member in readings),
             threads=math.ceil(phases["step"].threads / scenario.ranks),
             report_bytes=max(member.report_bytes for member in readings),
-            manifest_bytes=storage.size(key(JOB, checkpoint.number)),
+            manifest_bytes=manifest_bytes,
             wrong=[*_check_steps(job, readings), *_check_end(job, phases["end"].members, checkpoint)],
         )
 
@@ -233,6 +237,7 @@ def _find_longest_chain(members: Sequence[Reading]) -> float:
     def measure_chain(member: Reading | None) -> Iterator[float]:
         while member is not None:
             yield member.seconds
+            assert member.report.lost is not None, "a parked member has lost a peer"
             member = by_rank.get(member.report.lost.ranks[0])
 
     return max(sum(measure_chain(member)) for member in members)
@@ -246,7 +251,7 @@ def _check_steps(job: MemberJob, readings: Sequence[Reading]) -> Iterator[str]:
         "tokens": TOKENS * job.scenario.micro_batch_count,
         "fingerprint": add_digests(digests.values()),
     }
-    found = set()
+    found = set[tuple[int, str, float]]()
     for record in chain.from_iterable(member.records for member in readings):
         if record.kind == "fingerprint":
             found.add((record.step, record.kind, Fingerprint.from_text(record.name).gradients))
@@ -259,8 +264,9 @@ def _check_steps(job: MemberJob, readings: Sequence[Reading]) -> Iterator[str]:
 def _check_end(job: MemberJob, members: Sequence[Reading], checkpoint: Checkpoint) -> Iterator[str]:
     """Yield what is wrong with the members' results and the manifest."""
     weights = {each.name: np.ones([1] * len(each.shape), np.float32) for each in list_weights(job.scenario.model)}
-    results = {(member.report.result.weights_sha256, member.report.result.ledger) for member in members}
-    if [digest for digest, _ in results] != [sha256_of(weights)]:
+    results = [member.report.result for member in members]
+    outcomes = {(result.weights_sha256, result.ledger) for result in results if result is not None}
+    if None in results or [digest for digest, _ in outcomes] != [sha256_of(weights)]:
         yield "result"
     names = {name for each in job.partitions.values() for name in each.state.names}
     if sorted(name for piece in checkpoint.manifest["pieces"] for name in piece["tensors"]) != sorted(names):

@@ -213,7 +213,11 @@ class MemberProcess:
         self._control.send({member.reading.host: member.listener.address for member in self._members})
         while True:
             command: Command = self._control.recv()
-            self._control.send(self._take_readings() if command == "read" else self._advance(command))
+            if command == "read":
+                self._control.send(self._take_readings())
+            else:
+                self._advance(command)
+                self._control.send(None)
 
     def _advance(self, command: Action | bytes) -> None:
         for member in self._members:
@@ -259,7 +263,7 @@ def _unlock_properties() -> None:
     """Let members be in a collective `cached_property` together. Before Python 3.12, all instances share its lock."""
     for value in vars(Generation).values():
         if isinstance(value, cached_property):
-            value.lock = nullcontext()
+            vars(value)["lock"] = nullcontext()
 
 
 def _stretch_intervals(factor: int) -> None:

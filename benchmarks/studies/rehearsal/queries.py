@@ -100,10 +100,11 @@ def report_page(name: str, bench: Bench, job: str) -> None:
     repeated = []
     database = bench.engine.url.render_as_string(hide_password=False)
     with served(bench.folder, database=database) as (api, url), chromium() as browser:
+        operator: Any = api.operator  # a TestClient, which has the interface of httpx.Client
         address = f"{url}/jobs/{job}"
         for number in range(VISITS + 1):
             with closing(browser.new_page(locale="en", reduced_motion="reduce")) as page:
-                enter(page, api.operator, url).add_init_script(STOP_POLLING)
+                enter(page, operator, url).add_init_script(STOP_POLLING)
                 visit = partial(_visit_page, page, address, _find_database_server(api))
                 if number == 0:  # this also compiles the API's statements
                     print_row(f"{name}: job page, peak memory of the API, MB", _measure_peak(visit) / 1e6)

@@ -10,9 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from random import Random
+from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from api.finetune.resuming import create_schedule
 from workers.common.storage.checkpoint import Save, publish_manifest, write_piece
@@ -73,7 +75,7 @@ class _TokenFiles:
     def __len__(self) -> int:
         return SOURCE_SAMPLES
 
-    def __getitem__(self, index: int) -> tuple[np.ndarray, ...]:
+    def __getitem__(self, index: int) -> tuple[NDArray[Any], ...]:
         return (np.zeros(1, np.int32),)
 
     def fingerprint(self) -> str:

@@ -129,7 +129,7 @@ def _generate_files(source: Source) -> Iterator[tuple[str, list[Section]]]:
 
 
 class CorpusServer(ThreadingHTTPServer):
-    """Answers ListObjectsV2 and ranged GetObject requests. It checks no signatures."""
+    """Answers both versions of ListObjects, and ranged GetObject requests. It checks no signatures."""
 
     request_queue_size = 1024
 
@@ -145,7 +145,7 @@ class CorpusServer(ThreadingHTTPServer):
     @property
     def variables(self) -> dict[str, str]:
         """The environment of a job that reads the corpus."""
-        keys = {"AWS_ACCESS_KEY_ID": "benchmark", "AWS_SECRET_ACCESS_KEY": "benchmark"}
+        keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
         return keys | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.server_port}"}
 
     def measure_file(self, key: str) -> int:
@@ -172,7 +172,8 @@ class CorpusServer(ThreadingHTTPServer):
             for key in keys
         )
         more = f"<NextContinuationToken>{keys[-1]}</NextContinuationToken>" if len(keys) == PAGE_KEYS else ""
-        return f"<ListBucketResult>{entries}{more}</ListBucketResult>".encode()
+        truncation = f"<IsTruncated>{str(bool(more)).lower()}</IsTruncated>"
+        return f"<ListBucketResult>{entries}{truncation}{more}</ListBucketResult>".encode()
 
 
 def _tag(key: str) -> str:
@@ -196,8 +197,9 @@ class _Handler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         query = {name: values[0] for name, values in parse_qs(url.query).items()}
         key = unquote(url.path).removeprefix(f"/{BUCKET}/")
-        if "list-type" in query:
-            self._respond(200, self.server.list_page(query.get("prefix", ""), query.get("continuation-token", "")), {})
+        if "list-type" in query or "marker" in query:
+            after = query.get("continuation-token", query.get("marker", ""))
+            self._respond(200, self.server.list_page(query.get("prefix", ""), after), {})
         elif key not in self.server.files or self.headers.get("If-Match") != _tag(key) or "Range" not in self.headers:
             self._respond(400, b"<Error><Code>InvalidRequest</Code></Error>", {})
         else:
