@@ -14,7 +14,7 @@ from workers.compute.internals.guards import THREAD_POOLS
 from workers.compute.internals.linking import list_regions, list_slots
 
 OPTIONAL_MODULES = "workers.rank.preparation.blocks", "asttokens.mark_tokens"
-REBOUND_IMPORTS = (
+REBOUND_IMPORTS: tuple[tuple[str | tuple[str, ...], bytes], ...] = (
     *thread_pools.CORE_COUNT_SYMBOLS.items(),
     (thread_pools.ONEDNN, thread_pools.ACTIVATE_POOL),
     (memory_pool.LIBRARY, b"malloc"),
