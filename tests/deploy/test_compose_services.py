@@ -25,7 +25,8 @@ from tests.service_fixture import TINY, Muster, has_ended
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, pytest.mark.slow, needs_root]
 MACHINES = ("head", "controller", "api", "node-1", "node-2", "standby", "api-2")
-LONG: dict[str, Any] = {"steps": 500, "epochs": None}
+LONG: dict[str, Any] = {"steps": 400, "epochs": None}
+"""The tests of upgrades and node faults have the same baseline."""
 
 
 @pytest.fixture
@@ -86,7 +87,7 @@ def live(muster: Muster, second: Client, servers: tuple[Postgres, Postgres], sec
     # Ray gives up on a node that has not started within 30 s, as on a busy machine; its supervisor tries again.
     eventually(lambda: first.is_ready() and second.is_ready() and len(first.nodes()) == 5, 300)
     checkpoint = {"every_steps": 10, "keep": 100}  # they hold the metrics that a failover loses
-    job = muster.submit(params=held(gate, 0.04), ranks=AT_MOST_TWO, checkpoint=checkpoint, **LONG)
+    job = muster.submit(params=held(gate), ranks=AT_MOST_TWO, checkpoint=checkpoint, **LONG)
     assert second.job(job)["id"] == job, "what one API was told the other one knows"
     wait_step(muster, job, 10)
 

@@ -33,8 +33,8 @@ from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
-LONG: dict[str, Any] = {"epochs": None, "steps": 500}
-"""Lasts ten minutes while it is held, and the faults take about one. The Compose test has the same baseline."""
+LONG: dict[str, Any] = {"epochs": None, "steps": 400}
+"""Lasts over five minutes while it is held, and the faults take about one. The Compose test has the same baseline."""
 SHORT: dict[str, Any] = {"epochs": None, "steps": 150}
 RANKS = 3
 
