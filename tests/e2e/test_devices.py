@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -38,6 +39,13 @@ TOLERANCES = {"fp32": 1e-3, "fp16": 0.01, "bf16": 0.03}
 LORA = {"lora": 3, "lora_targets": "all-linear"}
 MATRIX = pytest.mark.sample(1, group="programs on NPUs")
 """The cases that repeat a mechanism with another program. Each starts several ranks."""
+WITHOUT_EVALUATION = """
+from dataclasses import replace
+import digits
+
+def build(ctx):
+    return replace(digits.build(ctx), evaluate=None)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +116,15 @@ def digits(muster):
     return compare_with_cpu(muster, DIGITS, SHORT_DIGITS, conformance="auto")
 
 
+@pytest.fixture(scope="module")
+def unevaluated(tmp_path_factory):
+    """The code of digits without its evaluation, whose two graphs each replacement rank would compile again."""
+    code = shutil.copytree(DIGITS, tmp_path_factory.mktemp("digits") / "code")
+    (code / "program.py").rename(code / "digits.py")
+    (code / "program.py").write_text(WITHOUT_EVALUATION)
+    return code
+
+
 def test_the_node_reports_its_devices(muster):
     node = muster.wait_node(lambda node: node["devices"])
     assert (node["total"]["NPU"], node["labels"]["npu-type"], node["closed"]) == (DEVICES, "910B2", "")
@@ -120,9 +137,9 @@ def test_digits_agrees_with_the_cpu_and_with_plain_mindspore(digits):
     assert_conforms(digits)
 
 
-def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits):
+def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits, unevaluated):
     changes = {"audit": 1, "limits": {"step": 12}, "environment": {"CUDA_VISIBLE_DEVICES": "0"}}
-    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, **changes)
+    job = GatedJob(muster, tmp_path, unevaluated, SHORT_DIGITS, **changes)
     assert len(set(job.list_devices())) == 2
     for rank in job.list_ranks():
         assert rank.environ().items() >= {"CUDA_VISIBLE_DEVICES": "", "HCCL_IF_IP": "::1"}.items()
@@ -182,8 +199,8 @@ def assert_reports_failed_device(muster, device):
 
 
 @MATRIX
-def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits):
-    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, ranks=ONE)
+def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits, unevaluated):
+    job = GatedJob(muster, tmp_path, unevaluated, SHORT_DIGITS, ranks=ONE)
     job.lose_device()
     wait_quarantine(muster)
     eventually(lambda: muster.client.job(job.id)["phase"] == "WAITING", 60)
