@@ -17,11 +17,11 @@ import psutil
 
 from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kinds_in
-from workers.common.process_tree import list_children
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
 from workers.conformance.recordings import RankRecording, ReferenceRequest, Unchecked, get_layout, make_verdict, skip
+from workers.memory.process_tree import list_children
 from workers.memory.system import read_available_memory, read_counters, read_node_memory
 
 VERDICT_FILE = "verdict.json"

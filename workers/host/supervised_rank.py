@@ -14,7 +14,6 @@ import msgspec
 import psutil
 
 from workers.common.messages.reason import NOTHING, Reason
-from workers.common.process_tree import list_children
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.activity import read_page
 from workers.common.wire.frames import read_frame, unpack
@@ -28,6 +27,7 @@ from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.host.output import RateLimit
 from workers.host.process import RankProcess
 from workers.host.redactor import Redactor
+from workers.memory.process_tree import list_children
 
 RANK_POLL_SECONDS = 0.5
 """Polling interval for the rank's process and output."""

@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from tests.eventually import eventually
-from workers.common import process_tree
-from workers.common.process_tree import list_children
+from workers.memory import process_tree
+from workers.memory.process_tree import list_children
 
 
 @pytest.mark.parametrize("has_lists", [True, False])
