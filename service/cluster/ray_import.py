@@ -53,6 +53,7 @@ def defer_unused_libraries() -> Iterator[None]:
 def import_ray() -> None:
     """Import Ray without its serializers for pydantic, Starlette and Arrow: hosts exchange only built-in types."""
     with defer_unused_libraries():
+        import ray._common.usage.usage_lib  # noqa: F401 - Ray would import it later, and with it requests
         from ray.util import serialization_addons
 
     serialization_addons.apply = lambda context: None
