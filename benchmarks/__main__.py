@@ -35,7 +35,7 @@ def parse_options(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks", description=__doc__)
     parser.add_argument("rows", nargs="*", metavar="ROW", help="measure only these rows, and record nothing")
     parser.add_argument("--list", action="store_true", help="list the rows with their goals and regression limits")
-    choices = f"{', '.join(RELEASES)} or a Git revision"
+    choices = f"{', '.join(RELEASES)} or a later Git revision"
     parser.add_argument("--release", default=LAST_RELEASE, help=f"compare with {choices} (default: %(default)s)")
     options = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in options.rows if name not in ROWS]:
@@ -44,9 +44,11 @@ def parse_options(arguments: Sequence[str]) -> argparse.Namespace:
         revision = RELEASES.get(options.release, options.release)
         try:
             options.commit = run_git("rev-parse", "--short=8", "--verify", f"{revision}^{{commit}}")
+            # The services of some earlier revisions let Ray probe cloud metadata addresses.
+            run_git("merge-base", "--is-ancestor", RELEASE_0_4, options.commit)
         except subprocess.CalledProcessError:
             remedy = f"use {choices}, and run `git fetch --unshallow` in a shallow clone"
-            parser.error(f"--release {options.release!r} is not in the Git history; {remedy}")
+            parser.error(f"--release {options.release!r} is not in the Git history since 0.4.0; {remedy}")
     return options
 
 

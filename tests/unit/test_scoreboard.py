@@ -22,6 +22,7 @@ from benchmarks.scoreboard.model import Ratio, Result, Row
 from benchmarks.scoreboard.rows import ROWS
 from benchmarks.scoreboard.verdict import Status, judge_row
 from tests.eventually import eventually
+from tests.migrations.releases import RELEASE_0_3
 
 TIME = Row(name="time", title="Time", unit="s", measurement="any", goal=Ratio(1), limit=Ratio(2), noise=0.5)
 RATE = replace(TIME, goal=9.0, limit=Ratio(0.5), is_higher_better=True)
@@ -117,8 +118,11 @@ def test_listing_the_rows_measures_nothing(run, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == list(ROWS)
 
 
-@pytest.mark.parametrize(("arguments", "choice"), [(["kill", "kil"], "deadlock"), (["--release", "0.0.9"], "0.4.0")])
-def test_an_unknown_row_or_release_is_refused_with_the_choices(arguments, choice, capsys):
+@pytest.mark.parametrize(
+    ("arguments", "choice"),
+    [(["kill", "kil"], "deadlock"), (["--release", "0.0.9"], "0.5.0"), (["--release", RELEASE_0_3], "0.5.0")],
+)
+def test_an_unknown_row_and_an_unknown_or_old_release_are_refused_with_the_choices(arguments, choice, capsys):
     with pytest.raises(SystemExit, match="2"):
         command.parse_options(arguments)
     error = capsys.readouterr().err

@@ -13,7 +13,6 @@ from benchmarks.scoreboard.elasticity.jobs import (
     create_result,
     record_steps,
     run_job,
-    run_jobs,
 )
 from benchmarks.scoreboard.model import Result
 from benchmarks.service import THIS_TREE, Json
@@ -33,16 +32,29 @@ def measure_deadlock(services: Services) -> Result:
         folder = stack.enter_context(TemporaryDirectory())
         params = {"folder": folder, "sample": STEPS * RANKS - 1}
         spec: Json = {"params": params, "shards": RANKS, "shard_batch": 1, "steps": STEPS, "shuffle": False}
-        with run_job(services[THIS_TREE], PROGRAM, **spec) as undisturbed:
-            jobs = stack.enter_context(run_jobs(services, PROGRAM, RANKS, pace_ms=PACE_MS, **spec))
-            markers = {name: Path(folder, str(job.list_ranks()[-1]["pid"])) for name, job in jobs.items()}
-            for marker in markers.values():
-                marker.touch()
-            expected = read_hash(undisturbed)
-        times = {name: stack.enter_context(record_steps(job.find_page(), POLL_SECONDS)) for name, job in jobs.items()}
-        problems = [check_job(name, job, expected) for name, job in jobs.items()]
+        undisturbed = stack.enter_context(run_job(services[THIS_TREE], PROGRAM, **spec))
+        spec |= {"ranks": {"initial": RANKS, "min": 1, "max": RANKS}, "pace_ms": PACE_MS}
+        jobs = {}
+        markers = {}
+        times = {}
+        for name, service in services.items():  # one at a time, so that no job passes the sample without its marker
+            jobs[name] = stack.enter_context(run_job(service, PROGRAM, **spec))
+            markers[name] = mark_last_rank(jobs[name], folder)
+            times[name] = stack.enter_context(record_steps(jobs[name].find_page(), POLL_SECONDS))
+        expected = read_hash(undisturbed)
+        for name, job in jobs.items():
+            if wrong := check_job(name, job, expected):
+                return Result("deadlock", wrong=wrong)
         delays = {name: [times[name][STEPS] - float(markers[name].read_text())] for name in jobs}
-    return create_result("deadlock", delays, "; ".join(filter(None, problems)))
+    return create_result("deadlock", delays, "")
+
+
+def mark_last_rank(job: Job, folder: str) -> Path:
+    """Select the rank that will deadlock. Return the file into which it will write the Unix time."""
+    job.wait_for_ranks(RANKS)
+    marker = Path(folder, str(job.list_ranks()[-1]["pid"]))
+    marker.touch()
+    return marker
 
 
 def read_hash(job: Job) -> str:
