@@ -14,7 +14,6 @@ from statistics import median_low
 from tempfile import TemporaryDirectory
 
 import numpy as np
-import psutil
 from tokenizers import Tokenizer
 
 from benchmarks.report import Json
@@ -103,12 +102,14 @@ def choose_spec(params: Json, batch_size: int, steps: int, ranks: int = 1) -> Js
 
 
 def read_peak_bytes(pid: int) -> int:
-    """Return the sum of the peak RSS of a process and its descendants, or 0 if one has just exited."""
+    """Return the sum of the peak RSS of a process and its descendants, or 0 if it is exiting."""
     try:
-        pids = [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
-        return sum(read_counters(Path(f"/proc/{each}/status")).get("VmHWM", 0) for each in pids)
-    except (psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+        own = read_counters(Path(f"/proc/{pid}/status")).get("VmHWM", 0)
+        # psutil would scan all processes, at the expense of the timed job.
+        children = " ".join(path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/children"))
+    except (FileNotFoundError, ProcessLookupError):
         return 0
+    return own + sum(read_peak_bytes(int(child)) for child in children.split())
 
 
 def share_fork_server(scratch: Path) -> ForkServers:
@@ -126,7 +127,8 @@ def group_metrics(records: Sequence[Record]) -> dict[str, list[float]]:
 
 
 def train_recipe(spec: Json, scratch: Path) -> Training:
-    """Run a job's steps, and end it when it begins to save its last checkpoint."""
+    """Run a job's steps without periodic checkpoints, and end it when it begins to save the last one."""
+    spec = spec | {"checkpoint": {"every_seconds": 0}}
     peaks = [0]
 
     def note_peak(report: RankReport) -> None:

@@ -1,7 +1,7 @@
 """An estimate of the time that a job's traces would take on Ascend 910Bs. Only the host's time is measured."""
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -83,36 +83,37 @@ def estimate_seconds(traces: Sequence[Trace], assumed: Assumptions) -> float:
             operation.end = _estimate_end(operation, assumed.efficiency)
         if None in ends and all(each.end is None for each in pending):
             raise RuntimeError("the ranks wait for each other")
-    return max(ends)
+    return max(end for end in ends if end is not None)
 
 
-def _match_operations(traces: Sequence[Trace]) -> list[dict[int, Operation]]:
+def _match_operations(traces: Sequence[Trace]) -> list[dict[int | None, Operation]]:
     """Return each rank's operations by number. The transfers between two ranks match in order."""
-    operations: list[dict[int, Operation]] = [{} for _ in traces]
-    transfers = defaultdict(list)
+    operations: list[dict[int | None, Operation]] = [{} for _ in traces]
+    transfers = defaultdict[tuple[str, int | None, int | None], list[tuple[Event, Operation]]](list)
     for rank, trace in enumerate(traces):
-        latest: dict[int, Operation] = {}
+        latest: dict[int | None, Operation] = {}
         for event in (event for event in trace.events if event.is_transfer):
             if event.operation not in operations[rank]:
                 latest[event.stream] = Operation(latest.get(event.stream), event.is_concurrent)
                 operations[rank][event.operation] = latest[event.stream]
             transfers[event.kind, rank, event.peer].append((event, operations[rank][event.operation]))
-    for (kind, rank, peer), own in [*transfers.items()]:
-        theirs = transfers["send" if kind == "receive" else "receive", peer, rank]
+    for (kind, owner, peer), own in [*transfers.items()]:
+        theirs = transfers["send" if kind == "receive" else "receive", peer, owner]
         for (event, operation), (other, matching) in zip(own, theirs, strict=True):
             if event.size != other.size:
-                raise RuntimeError(f"the transfers of ranks {rank} and {peer} do not match")
+                raise RuntimeError(f"the transfers of ranks {owner} and {peer} do not match")
             operation.items.append((event, matching))
     return operations
 
 
-def _replay(trace: Trace, operations: dict[int, Operation], assumed: Assumptions) -> Iterator[float | None]:
+def _replay(trace: Trace, operations: dict[int | None, Operation], assumed: Assumptions) -> Iterator[float | None]:
     """Yield None while the rank waits for an operation whose end is unknown, and then the time of its last event."""
     host = 0.0
     device = 0.0
     for event in (event for event in trace.events if event.kind not in RESOURCES):
         operation = operations.get(event.operation)
         if event.is_transfer:
+            operation = operations[event.operation]
             if operation.issued is None:
                 host += assumed.launch_seconds * (LAUNCHES_PER_OPERATION + LAUNCHES_PER_ITEM * len(operation.items))
                 operation.issued = max(host, device)
@@ -121,7 +122,7 @@ def _replay(trace: Trace, operations: dict[int, Operation], assumed: Assumptions
         if event.kind == "poll":
             while operation is not None and operation.end is None:
                 yield None
-            host = max(host, operation.end) if operation else host
+            host = max(host, operation.end or 0.0) if operation else host
             continue
         device = max(host, device) + _estimate_device_seconds(event, assumed.efficiency)
         if event.blocks or event.kind == "wait":
@@ -132,15 +133,17 @@ def _replay(trace: Trace, operations: dict[int, Operation], assumed: Assumptions
 def _estimate_end(operation: Operation, efficiency: float) -> float | None:
     """Return when an operation ends, or None if a peer has not reached its part yet."""
     start = operation.start
-    if start is None or any(matching.start is None for _, matching in operation.items):
+    peer_starts = [matching.start for _, matching in operation.items if matching.start is not None]
+    if start is None or len(peer_starts) < len(operation.items):
         return None
     if operation.is_concurrent:  # each slice ends with a barrier, so one late peer delays all links
-        start = max(start, *(matching.start for _, matching in operation.items))
+        start = max(start, *peer_starts)
         return start + _estimate_all_to_all_seconds([event for event, _ in operation.items], efficiency)
-    ends: dict[str, float] = Counter()
-    for event, matching in operation.items:  # a batch runs its sends in turn, and its receives in turn
+    ends = defaultdict[str, float](float)
+    # A batch runs its sends in turn, and its receives in turn.
+    for (event, _), peer_start in zip(operation.items, peer_starts, strict=True):
         seconds = LINK_LATENCY_SECONDS + _estimate_transfer_seconds(event.size, 2 * event.size, efficiency)
-        ends[event.kind] = max(ends[event.kind], start, matching.start) + seconds
+        ends[event.kind] = max(ends[event.kind], start, peer_start) + seconds
     return max(ends.values())
 
 
@@ -182,11 +185,11 @@ def _find_busy_share(call: Call) -> float:
     if max(lengths) >= LONG_DOCUMENT:
         return 1.0
     like_longest = sum(length**2 for length in lengths) / max(lengths) ** 2  # the longest ends last
-    return min(1.0, like_longest * call.arguments["key"].shape[1] / VECTOR_CORES)
+    return min(1.0, float(like_longest * call.arguments["key"].shape[1]) / VECTOR_CORES)
 
 
 def _count_bytes(call: Call) -> int:
     """Return the size of all operands. A lookup reads only the rows that it returns."""
     if call.name == "aclnnEmbedding":
-        return 2 * call.list_results()[0].nbytes
+        return 2 * int(call.list_results()[0].nbytes)  # type: ignore[no-untyped-call]
     return sum(tensor.nbytes for tensor in call.tensors)

@@ -91,7 +91,7 @@ def _time_step(run: Run, intervals: list[Interval]) -> tuple[float, float, float
         own = [each for each in intervals if each.kind == kind]
         if len(own) != MICRO_BATCHES:
             raise RuntimeError(f"a step has {len(own)} intervals of the kind {kind}")
-        events = [event for each in own for event in run.traces[0].between(each.began, each.ended).events]
+        events = [event for each in own for event in run.traces[0].between(each.began, each.ended).events]  # type: ignore[no-untyped-call]
         seconds[kind] = sum(each.seconds for each in own)
         per_launch[kind] = seconds[kind] / count_host_launches(Trace(events))
     job, bare = per_launch.values()

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from math import prod
 from pathlib import Path
 
-from benchmarks.generated_models import list_shapes
 from benchmarks.report import Json
 from workers.common.storage.index import TensorSpec, build_header
 
@@ -49,7 +48,7 @@ class Model:
 
     def list_shapes(self) -> Shapes:
         """Return the shape of each tensor by name."""
-        shapes = list_shapes(self.config)
+        shapes = _list_dense(self.config)
         shapes["lm_head.weight"] = shapes["model.embed_tokens.weight"]
         for index in range(self.layers):
             prefix = f"model.layers.{index}."
@@ -75,6 +74,22 @@ class Model:
             file.write(header)
             file.truncate(len(header) + self.weight_bytes)
         return folder
+
+
+def _list_dense(config: Json) -> Shapes:
+    """Return the tensors of a model with tied embeddings."""
+    hidden = config["hidden_size"]
+    inner = config["intermediate_size"]
+    head = config["head_dim"]
+    queries = head * config["num_attention_heads"]
+    keys = head * config["num_key_value_heads"]
+    layer: Shapes = {"input_layernorm": (hidden,), "post_attention_layernorm": (hidden,)}
+    layer |= {"self_attn.q_proj": (queries, hidden), "self_attn.k_proj": (keys, hidden), "self_attn.q_norm": (head,)}
+    layer |= {"self_attn.o_proj": (hidden, queries), "self_attn.v_proj": (keys, hidden), "self_attn.k_norm": (head,)}
+    layer |= {"mlp.gate_proj": (inner, hidden), "mlp.up_proj": (inner, hidden), "mlp.down_proj": (hidden, inner)}
+    shapes = {f"layers.{n}.{name}": shape for n in range(config["num_hidden_layers"]) for name, shape in layer.items()}
+    shapes |= {"embed_tokens": (config["vocab_size"], hidden), "norm": (hidden,)}
+    return {f"model.{name}.weight": shape for name, shape in shapes.items()}
 
 
 def _replace_module(shapes: Shapes, old: str, new: str, tensors: Shapes) -> Shapes:

@@ -62,17 +62,18 @@ class Run:
     @property
     def peak_bytes(self) -> int:
         """The most memory that a rank has held on its device."""
-        return max(trace.peak_bytes for trace in self.traces)
+        return max(int(trace.peak_bytes) for trace in self.traces)
 
     @property
     def training(self) -> Trace:
         """The first rank's events after its startup."""
-        return self.traces[0].between(self.planned_at)
+        trace: Trace = self.traces[0].between(self.planned_at)  # type: ignore[no-untyped-call]
+        return trace
 
     @cached_property
     def steps(self) -> list[Trace]:
         """Each rank's second step, from the end of the first optimizer update to that of the second."""
-        traces = [trace.between(self.planned_at) for trace in self.traces]
+        traces = [trace.between(self.planned_at) for trace in self.traces]  # type: ignore[no-untyped-call]
         return [Trace(trace.events[slice(*find_updates(trace)[:2])]) for trace in traces]
 
     @property
@@ -131,7 +132,7 @@ def train(  # noqa: PLR0913
     settings["steps"] = STEPS if finishes else last_step + 2
     with tempfile.TemporaryDirectory(prefix="muster-npu-") as scratch:
         folder = Path(scratch)
-        node = create_node(folder, ranks, memory_gib=DEVICE_BYTES / 2**30, shapes_only=True)
+        node = create_node(folder, ranks, memory_gib=DEVICE_BYTES / 2**30, shapes_only=True)  # type: ignore[no-untyped-call]
         spec = read_spec(FOLDER) | build_spec(folder, model, data, ranks, settings)
         code = shutil.copytree(FOLDER, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
         with (code / "program.py").open("a", encoding="utf-8") as file:
@@ -146,7 +147,10 @@ def train(  # noqa: PLR0913
             finally:
                 run.end()
         traces = [trace for trace in node.read_traces() if trace.between(planned_at).calls]
-        survey = msgspec.json.decode(FolderStorage(folder / "scratch/storage").read(survey_key("local")), type=Survey)
+        profile = FolderStorage(folder / "scratch/storage").read(survey_key("local"))
+    if profile is None:
+        raise RuntimeError("the job stored no cost profile")
+    survey = msgspec.json.decode(profile, type=Survey)
     return Run(model, run.spec, survey, sorted(traces, key=lambda trace: trace.events[0].size), planned_at)
 
 

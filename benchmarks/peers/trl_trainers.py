@@ -13,7 +13,7 @@ import peft
 import torch
 import transformers
 import trl
-from pyarrow import Table
+from pyarrow import Table  # type: ignore[import-untyped]
 from tokenizers import Tokenizer, models
 
 from benchmarks.peers.finetune_reference import load_model, save_random_model

@@ -74,7 +74,8 @@ def run_muster(scratch: Path) -> Run:
         commands = pool.submit(time_commands, service, scratch)
         peak_bytes = watch_ranks(service, commands)
         [job] = service.client.jobs()
-        losses = [point["value"] for point in service.client.rows(job["id"], "metrics", name="eval_loss")]
+        points = service.client.rows(job["id"], "metrics", name="eval_loss")
+        losses = [point["value"] for point in points if point["value"] is not None]
         return Run(commands.result(), peak_bytes, job["step"], losses)
 
 

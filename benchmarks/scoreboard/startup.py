@@ -41,7 +41,7 @@ def time_muster(spec: Json) -> float:
             if status["phase"] == "RUNNING":
                 [generation] = service.client.rows(job, "generations")
                 service.client.cancel(job)
-                return datetime.fromisoformat(generation["live_at"]).timestamp() - submitted
+                return datetime.fromisoformat(str(generation["live_at"])).timestamp() - submitted
         raise RuntimeError(service.client.job(job)["reason"])
 
 

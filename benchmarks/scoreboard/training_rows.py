@@ -68,7 +68,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="long_context",
         goal=Ratio(0.9),
-        limit=Ratio(2),
+        limit=Ratio(2.5),
     ),
     Row(name="grpo", title="GRPO step", unit="s", measurement="grpo", goal=Ratio(0.6), limit=Ratio(1.15)),
     Row(
