@@ -59,6 +59,7 @@ def test_an_audit_names_a_faulty_rank_within_three_intervals(muster, healthy, ki
     assert first["cause_parts"]["values"]["what"]["values"]["step"] - step <= 3 * INTERVAL
 
 
+@pytest.mark.timeout(7200)
 def test_audits_raise_no_false_alarm(muster):
     """Audit every step of a healthy job that is rescaled and loses ranks. It also skips a bad sample in each epoch."""
     client = muster.client

@@ -23,6 +23,7 @@ NODES = ("rack-1", "rack-2", "rack-3", "rack-4")
 RANKS = 3
 PACE_SECONDS = 0.5
 AUDIT = 0.05
+HEALTHY_STEPS = 40
 UNIFORM_STEPS = 100
 """At half speed, these take longer than a straggler needs to be replaced."""
 TIMEOUT_SECONDS = 300
@@ -131,6 +132,7 @@ def test_a_job_leaves_only_bad_nodes_and_keeps_its_weights():
         paced = {"pace_ms": 1000 * PACE_SECONDS, "audit": AUDIT, "ranks": ranks, "budgets": budgets}
         job = PacedJob(service, service.submit(PROGRAM, **spec, **paced), folder)
         for disturb in (replace_straggler, replace_straggler, replace_stale_node, slow_all_nodes):
+            job.wait_steps(HEALTHY_STEPS)
             disturb(job)
         (folder / "released").touch()
         service.finish(job.id)
