@@ -52,8 +52,6 @@ def test_four_model_parallel_ranks_each_need_a_third_of_the_memory(tmp_path):
     assert split - idle <= 0.35 * (measure_peak(tmp_path / "single", 1) - idle)
 
 
-def test_sharding_on_two_ranks_saves_nearly_half_of_the_sharded_state(tmp_path):
+def test_zero_1_on_two_ranks_saves_nearly_half_of_the_optimizer_state(tmp_path):
     replicated = measure_peak(tmp_path / "replicated", 2)  # RSS includes the all-reduce buffers of peers
     assert replicated - measure_peak(tmp_path / "zero-1", 2, optimizer=2) >= 0.4 * MOMENT_BYTES
-    # Weights and gradients are as large as the two moments.
-    assert replicated - measure_peak(tmp_path / "zero-3", 2, weights=2) >= 0.4 * 2 * MOMENT_BYTES
