@@ -112,6 +112,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.config.stash[SAMPLED].add(item.nodeid)
     item.config.stash[RUNS_ALWAYS][item.nodeid] = runs_always(item)
     item.config.stash[COLLECTED][item.nodeid] = needs_entry(item)
+    if item.get_closest_marker("skipif"):  # it has a prerequisite, such as root
+        item.add_marker("system")
     if item.nodeid in RECORDED or item.nodeid.startswith(SLOW_FOLDERS):
         item.add_marker("slow")
 

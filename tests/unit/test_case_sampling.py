@@ -137,6 +137,7 @@ def test_the_seed_comes_from_the_environment_or_the_date(tmp_path, monkeypatch):
     assert list_changed_files(tmp_path) == ()
 
 
+@pytest.mark.system
 def test_the_commits_of_one_change_draw_the_same_sample(tmp_path, monkeypatch):
     monkeypatch.delenv(SEED_VARIABLE)
     monkeypatch.delenv(BASE_VARIABLE, raising=False)

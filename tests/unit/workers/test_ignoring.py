@@ -45,6 +45,7 @@ def test_a_pattern_matches_as_in_git(lines: str, path: str, expected: bool | Non
     assert is_ignored(rules, path.removesuffix("/"), is_folder=path.endswith("/")) is expected
 
 
+@pytest.mark.system
 def test_character_classes_select_the_same_files_as_git(tmp_path):
     (tmp_path / "data").mkdir()
     for name in ("data/train.csv", "data_old", "run-1"):

@@ -33,6 +33,7 @@ def load_released(module, commit):
         (RELEASE_0_4, "run_client_handshake", 1),
     ],
 )
+@pytest.mark.system
 def test_a_rank_refuses_a_peer_of_another_release(commit, side, refused_rank, monkeypatch):
     """The release runs one side. Rank 1 is the client, which checks first, unless its release has no check."""
     if commit != RELEASE_0_4:
