@@ -131,6 +131,7 @@ def test_node_that_loses_the_race_adopts_the_stored_lock(install, index, monkeyp
     assert versions(install("tool"), "tool") == ["1"]
 
 
+@pytest.mark.system
 def test_git_branch_is_locked_to_its_commit(install, tmp_path):
     repository = tmp_path / "repository"
     git = ["git", "-C", repository, "-c", "user.name=t", "-c", "user.email=t@example.org"]
