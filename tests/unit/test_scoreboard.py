@@ -120,7 +120,11 @@ def test_listing_the_rows_measures_nothing(run, capsys):
 
 @pytest.mark.parametrize(
     ("arguments", "choice"),
-    [(["kill", "kil"], "deadlock"), (["--release", "0.0.9"], "0.5.0"), (["--release", RELEASE_0_3], "0.5.0")],
+    [
+        (["kill", "kil"], "deadlock"),
+        pytest.param(["--release", "0.0.9"], "0.5.0", marks=pytest.mark.system),
+        pytest.param(["--release", RELEASE_0_3], "0.5.0", marks=pytest.mark.system),
+    ],
 )
 def test_an_unknown_row_and_an_unknown_or_old_release_are_refused_with_the_choices(arguments, choice, capsys):
     with pytest.raises(SystemExit, match="2"):
