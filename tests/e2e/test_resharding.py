@@ -13,6 +13,8 @@ from tests.messages import has_code
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "resharded"
 FOUR_MICRO_BATCHES = {"shards": 4, "steps": 90}
+PARAMS = {"sparse_loss": True}
+"""Each layout compiles the loss again, and `ops.cross_entropy` takes a second longer."""
 
 
 class Job:
@@ -25,7 +27,7 @@ class Job:
         self.numerics = {"execution": execution} | (changes or {})
         (folder / "slow").touch()
         spec |= {"ranks": {"initial": ranks, "min": 1, "max": ranks}, "checkpoint": {"every_steps": 7}}
-        params = {"faults": str(folder), "hook": hook}
+        params = PARAMS | {"faults": str(folder), "hook": hook}
         self.id = muster.submit(PROGRAM, params=params, resources={"cpu": cpus}, **self.numerics, **spec)
         wait_step(muster, self.id, 1)
         wait_ranks(muster, self.id, ranks)
@@ -74,7 +76,7 @@ class Job:
         (self.folder / "slow").unlink()
         ended = self.client.wait(self.id, 300)
         assert ended["phase"] == "SUCCEEDED", ended["reason"]
-        expected = undisturbed(PROGRAM, **self.numerics)
+        expected = undisturbed(PROGRAM, params=PARAMS, **self.numerics)
         assert {name: ended["result"][name] for name in expected} == expected
         return sum(not generation["is_in_place"] for generation in lived(self.muster, self.id)[1:])
 

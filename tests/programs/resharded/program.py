@@ -5,6 +5,7 @@ from faults import install_faults
 from mindspore import nn, ops
 
 VOCABULARY, WIDTH = 24, 16
+cross_entropy = ops.SparseSoftmaxCrossEntropyWithLogits()
 
 
 class Block(nn.Cell):
@@ -30,6 +31,10 @@ def loss(logits, labels):
     return ops.cross_entropy(logits, labels)
 
 
+def sparse_loss(logits, labels):
+    return cross_entropy(logits, labels)
+
+
 def keep_gradients(gradients):
     return gradients
 
@@ -43,7 +48,7 @@ def build(ctx):
     optimizer = ctx.AdamW if ctx.params.get("fused") else nn.Adam
     return ctx.Program(
         network=nn.SequentialCell(embedding, *blocks, Head(embedding.embedding_table)),
-        loss=loss,
+        loss=sparse_loss if ctx.params.get("sparse_loss") else loss,
         dataset=(tokens, (tokens * 5 + 1) % VOCABULARY),
         clip_norm=1.0,
         on_gradients=keep_gradients if ctx.params.get("hook") else None,
