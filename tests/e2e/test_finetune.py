@@ -16,7 +16,7 @@ from benchmarks.peers.torch_run import FOR_EXPORTS, install_packages
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.mock_hub import replace_hub_variables, serve_hub
-from tests.service_fixture import cli
+from tests.service_fixture import cli, invoke
 from tests.tiny_chat_model import create_weights, write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -32,14 +32,14 @@ def workspace(tmp_path, monkeypatch):
     write_chats(tmp_path / "chats.jsonl")
 
 
-def run(home, line):
-    ended = cli(home, *line.split())
+def run(home, line, runner=cli):
+    ended = runner(home, *line.split())
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return ended.stdout
 
 
 def test_two_commands_give_a_fine_tuned_model(muster, tmp_path):
-    planned = run(muster.home, "finetune base chats.jsonl --lora 2 --dry-run --json")
+    planned = run(muster.home, "finetune base chats.jsonl --lora 2 --dry-run --json", invoke)
     job = run(muster.home, "finetune base chats.jsonl --lora 2 --ranks 2").split()[0]
     run(muster.home, f"export {job} my-model --format hf")
 
@@ -64,8 +64,8 @@ def lora_jobs(request, muster, tmp_path_factory):
     (folder / "prompts.txt").write_text("\n".join(PROMPTS))
     common = "finetune base chats.jsonl --lora 2 --lora-head --parts 2 --steps 6 --lr 0.1 --set execution=eager"
     with chdir(folder):
-        plain = run(muster.home, f"{common} --detach")
-        job = run(muster.home, f"{common} --eval-prompts prompts.txt --ranks 2 --{request.param}-parallel 2")
+        plain = run(muster.home, f"{common} --detach", invoke)
+        job = run(muster.home, f"{common} --eval-prompts prompts.txt --ranks 2 --{request.param}-parallel 2", invoke)
     return plain.split()[0], job.split()[0]
 
 

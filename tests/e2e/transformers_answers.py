@@ -3,6 +3,7 @@
 Usage, with PyTorch's interpreter: transformers_answers.py MODEL ADAPTER MAX_NEW_TOKENS PROMPT...
 """
 
+import gc
 import json
 import sys
 
@@ -33,6 +34,7 @@ def compare_logits(model, adapted):
 
 
 def main():
+    gc.freeze()  # collections, also those at exit, would traverse every imported object
     model_folder, adapter_folder, limit, *prompts = sys.argv[1:]
     torch.set_num_threads(1)
     model, problems = AutoModelForCausalLM.from_pretrained(model_folder, output_loading_info=True)
