@@ -48,7 +48,7 @@ def test_equal_versions_give_equal_weights_with_a_local_library(muster: Muster, 
     job = muster.submit(code, ranks=ONE, python="requirements.txt")
     ended = muster.client.wait(job, 200)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    alone = undisturbed(TINY, ranks=ONE)
+    alone = undisturbed(TINY)
     assert {name: ended["result"][name] for name in alone} == alone
 
 
