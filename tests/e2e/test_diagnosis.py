@@ -12,7 +12,7 @@ from tests.e2e.jobs import undisturbed
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.numerics.test_diagnosis import FAULTY, sample_of
-from tests.service_fixture import cli
+from tests.service_fixture import invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 THREE = {"initial": 3, "min": 3, "max": 3}
@@ -56,7 +56,7 @@ def test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip(muster, tm
     assert client.wait(flipped, 300)["phase"] == "SUCCEEDED"
     found = client.diff(audited, flipped)
     assert (found["step"], found["blocks"], [cause["kind"] for cause in found["causes"]]) == (15, ["3"], ["spec"])
-    done = cli(muster.home, "verify", flipped, "--layout", "stages=1", "--json")
+    done = invoke(muster.home, "verify", flipped, "--layout", "stages=1", "--json")
     assert done.returncode == 1, done.stderr
     reports = [(item["outcome"], item["differs_at"], item["ranks"]) for item in json.loads(done.stdout)["items"]]
     assert reports == [("confirmed", None, []), ("differs", 15, [1])], done.stdout
