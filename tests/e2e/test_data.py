@@ -8,7 +8,7 @@ import pytest
 from service.settings import ROOT
 from tests.e2e.jobs import kill_in, undisturbed
 from tests.numerics.runs import train
-from tests.service_fixture import cli
+from tests.service_fixture import invoke
 from workers.common.jobfolder.bundle import MAX_BYTES
 from workers.common.wire.activity import Activity
 
@@ -38,7 +38,7 @@ def test_script_reads_a_folder_beyond_the_bundle_limit_and_exports_only_its_outp
     with (tmp_path / "large.bin").open("wb") as file:
         file.truncate(MAX_BYTES + 1)
     (tmp_path / "train.py").write_text("open('size', 'w').write(str(len(open('large.bin', 'r+b').read())))")
-    submitted = cli(muster.home, "run", "--detach", str(tmp_path / "train.py"))
+    submitted = invoke(muster.home, "run", "--detach", str(tmp_path / "train.py"))
     assert "uploading large.bin" in submitted.stderr
     ended = muster.client.wait(submitted.stdout.strip(), 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
