@@ -93,6 +93,7 @@ def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_pa
         rank_row = muster.client.rows(job, "ranks")[0]
         os.kill(of(rank_row["pid"]), signal.SIGTERM)
         wait_gone(muster, job, rank_row["host"])
+    muster.client.scale(job, 1)  # the test needs no further replacement
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
@@ -279,7 +280,7 @@ def test_cli_output_is_scriptable(muster: Muster) -> None:
     finally:
         assert invoke(muster.home, "node", "uncordon", node["name"]).returncode == 0
     eventually(lambda: muster.client.nodes()[0]["closed"] == "", 10)
-    assert cli(muster.home.parent / "elsewhere", "jobs").returncode == 4
+    assert invoke(muster.home.parent / "elsewhere", "jobs").returncode == 4
 
 
 @pytest.fixture(scope="module")
