@@ -6,6 +6,7 @@ import pytest
 
 from api.client import MusterError
 from service.settings import load_settings
+from tests.e2e.jobs import closed
 from tests.messages import has_code
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -57,11 +58,10 @@ def test_values_reach_only_the_ranks_of_the_job(muster, tmp_path):
         muster.submit(tmp_path, secrets="API_KEY", **AS_PROGRAM)
 
     client.set_secret("API_KEY", SECRETS["API_KEY"], team="default")
-    blocker = muster.submit(tmp_path, resources={"cpu": 6}, **AS_PROGRAM)
-    waiting = muster.submit(tmp_path, secrets="API_KEY", resources={"cpu": 6}, **AS_PROGRAM)
-    client.delete_secret("API_KEY", team="default")
+    with closed(muster):
+        waiting = muster.submit(tmp_path, secrets="API_KEY", **AS_PROGRAM)
+        client.delete_secret("API_KEY", team="default")
     assert has_code(client.wait(waiting, 120)["reason"], "secret_missing", name="API_KEY")
-    client.wait(blocker, 120)
 
     folders = (muster.home, load_settings(muster.home).ray_folder)
     assert [path for folder in folders for path in folder.rglob("*") if holds_value(path)] == []
