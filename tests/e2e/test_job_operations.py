@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +25,23 @@ from tests.service_fixture import TINY, Muster, cli, host_of, invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 MLFLOW_SERVER = """
-import os, sys, uvicorn
+import gc, os, sys, uvicorn
+gc.disable()
 from mlflow.server.fastapi_app import app
 from mlflow.server.handlers import initialize_backend_stores
 initialize_backend_stores(sys.argv[1], sys.argv[1], os.getcwd())
+gc.freeze()
+gc.enable()
 uvicorn.run(app, host="127.0.0.1", port=int(sys.argv[2]))
 """
 """The application of `mlflow server`. That command imports MLflow in two processes, which takes seconds in each."""
+
+
+@pytest.fixture
+def http() -> Iterator[httpx.Client]:
+    """One client for all polls of a test, because each new client loads the CA certificates."""
+    with httpx.Client(headers={"Connection": "close"}) as client:
+        yield client
 
 
 def texts(muster: Muster, job: str, **query: object) -> list[str]:
@@ -92,7 +103,9 @@ def check_archive(muster: Muster, finished: Json) -> None:
 
 
 @pytest.mark.cluster
-def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tmp_path: Path) -> None:
+def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(
+    muster: Muster, http: httpx.Client, tmp_path: Path
+) -> None:
     job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
     eventually(lambda: "TRACKING" in muster.kinds(job), 60)
     server = load_settings(muster.home).mlflow
@@ -104,11 +117,11 @@ def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tm
         )
     try:
         ended = muster.client.wait(job, 120)
-        run = eventually(lambda: run_of(server, job), 120)
+        run = eventually(lambda: run_of(http, server, job), 120)
         steps = list(range(1, ended["result"]["steps"] + 1))
         assert {item["key"]: item["value"] for item in run["data"]["params"]} == {"rate": "0.5"}
         query = {"run_id": run["info"]["run_id"], "metric_key": "loss", "max_results": 25000}
-        history = httpx.get(f"{server}/api/2.0/mlflow/metrics/get-history", params=query).json()["metrics"]
+        history = http.get(f"{server}/api/2.0/mlflow/metrics/get-history", params=query).json()["metrics"]
         assert sorted(point["step"] for point in history) == steps
     finally:
         os.killpg(process.pid, signal.SIGTERM)
@@ -119,11 +132,11 @@ def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tm
     assert [point.step for point in events.Scalars("loss")] == steps
 
 
-def run_of(server: str, job: str) -> Any:
+def run_of(http: httpx.Client, server: str, job: str) -> Any:
     """The job's run, once it has ended."""
     query = {"experiment_ids": ["1"], "filter": f"tags.`muster.job` = '{job}' and status = 'FINISHED'"}
     try:
-        found = httpx.post(f"{server}/api/2.0/mlflow/runs/search", json=query, timeout=20).json()
+        found = http.post(f"{server}/api/2.0/mlflow/runs/search", json=query, timeout=20).json()
     except httpx.HTTPError:
         return None
     return next(iter(found.get("runs", [])), None)
@@ -140,7 +153,7 @@ def test_doctor_checks_every_node(muster: Muster) -> None:
     assert "reader.token accessible to other users; run chmod 600" in ill.stdout
 
 
-def test_prometheus_scrapes_the_metrics(muster: Muster, tmp_path: Path) -> None:
+def test_prometheus_scrapes_the_metrics(muster: Muster, http: httpx.Client, tmp_path: Path) -> None:
     settings = load_settings(muster.home)
     port = free_port()
     config = tmp_path / "prometheus.yml"
@@ -170,7 +183,7 @@ def test_prometheus_scrapes_the_metrics(muster: Muster, tmp_path: Path) -> None:
 
     def value() -> str | None:
         try:
-            answer = httpx.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": "sum(muster_jobs)"})
+            answer = http.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": "sum(muster_jobs)"})
             found = answer.json()["data"]["result"]
             return str(found[0]["value"][1]) if found else None
         except (httpx.HTTPError, ValueError):  # it starts, and reports a readable message
