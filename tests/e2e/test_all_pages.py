@@ -142,7 +142,8 @@ def visitor(visitors, request):
     """The tab in the test's `locale`. All tabs are left blank, so that no page polls during the other tests."""
     yield visitors[request.getfixturevalue("locale") if "locale" in request.fixturenames else "en"]
     for each in visitors.values():
-        each.page.goto("about:blank")
+        if each.page.url != "about:blank":
+            each.page.goto("about:blank")
         each.page.set_viewport_size({"width": 1440, "height": 900})
         each.errors.clear()
 
