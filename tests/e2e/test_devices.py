@@ -39,12 +39,12 @@ TOLERANCES = {"fp32": 1e-3, "fp16": 0.01, "bf16": 0.03}
 LORA = {"lora": 3, "lora_targets": "all-linear"}
 MATRIX = pytest.mark.sample(1, group="programs on NPUs")
 """The cases that repeat a mechanism with another program. Each starts several ranks."""
-WITHOUT_EVALUATION = """
+FULL_BATCHES_ONLY = """
 from dataclasses import replace
 import digits
 
 def build(ctx):
-    return replace(digits.build(ctx), evaluate=None)
+    return replace(digits.build(ctx), evaluate=None, drop_remainder=True)
 """
 
 
@@ -95,10 +95,10 @@ def assert_conforms(result):
     assert verdict["outcome"] == "passed", verdict["text"]
 
 
-def compare_with_cpu(muster, code, spec, **changes):
+def compare_with_cpu(muster, code, spec, cpu_code=None, **changes):
     """Train on one NPU and on the CPU, compare their losses, and return the NPU's result."""
     faster = {"execution": "eager", "steps": 5} if code == RECIPE else {}
-    jobs = muster.start(code, spec, **changes), muster.start(code, spec, **ON_CPU, **faster)
+    jobs = muster.start(code, spec, **changes), muster.start(cpu_code or code, spec, **ON_CPU, **faster)
     result, _ = map(muster.finish, jobs)
     found, expected = map(muster.list_losses, jobs)
     tolerance = TOLERANCES[spec.get("precision", {}).get("compute", "fp32")]
@@ -111,17 +111,20 @@ def assert_identical(result, baseline):
 
 
 @pytest.fixture(scope="module")
-def digits(muster):
+def digits(muster, lean_digits):
     """The result of the digits example on one NPU, in graph mode."""
-    return compare_with_cpu(muster, DIGITS, SHORT_DIGITS, conformance="auto")
+    return compare_with_cpu(muster, DIGITS, SHORT_DIGITS, cpu_code=lean_digits, conformance="auto")
 
 
 @pytest.fixture(scope="module")
-def unevaluated(tmp_path_factory):
-    """The code of digits without its evaluation, whose two graphs each replacement rank would compile again."""
+def lean_digits(tmp_path_factory):
+    """The code of digits without the evaluation and the partial batch, whose three graphs each rank would compile.
+
+    SHORT_DIGITS ends before step 47, which has that batch, so its results are those of the example.
+    """
     code = shutil.copytree(DIGITS, tmp_path_factory.mktemp("digits") / "code")
     (code / "program.py").rename(code / "digits.py")
-    (code / "program.py").write_text(WITHOUT_EVALUATION)
+    (code / "program.py").write_text(FULL_BATCHES_ONLY)
     return code
 
 
@@ -137,9 +140,9 @@ def test_digits_agrees_with_the_cpu_and_with_plain_mindspore(digits):
     assert_conforms(digits)
 
 
-def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits, unevaluated):
+def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits, lean_digits):
     changes = {"audit": 1, "limits": {"step": 12}, "environment": {"CUDA_VISIBLE_DEVICES": "0"}}
-    job = GatedJob(muster, tmp_path, unevaluated, SHORT_DIGITS, **changes)
+    job = GatedJob(muster, tmp_path, lean_digits, SHORT_DIGITS, **changes)
     assert len(set(job.list_devices())) == 2
     for rank in job.list_ranks():
         assert rank.environ().items() >= {"CUDA_VISIBLE_DEVICES": "", "HCCL_IF_IP": "::1"}.items()
@@ -199,8 +202,8 @@ def assert_reports_failed_device(muster, device):
 
 
 @MATRIX
-def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits, unevaluated):
-    job = GatedJob(muster, tmp_path, unevaluated, SHORT_DIGITS, ranks=ONE)
+def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits, lean_digits):
+    job = GatedJob(muster, tmp_path, lean_digits, SHORT_DIGITS, ranks=ONE)
     job.lose_device()
     wait_quarantine(muster)
     eventually(lambda: muster.client.job(job.id)["phase"] == "WAITING", 60)
@@ -231,8 +234,8 @@ def test_a_script_resumes_after_a_kill_that_leaves_its_peer_in_an_all_reduce(mus
 
 
 @MATRIX
-def test_digits_keeps_its_hash_in_graph_mode_after_a_kill_and_rescales(muster, tmp_path, digits):
-    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, layout={"optimizer": 2})
+def test_digits_keeps_its_hash_in_graph_mode_after_a_kill_and_rescales(muster, tmp_path, digits, lean_digits):
+    job = GatedJob(muster, tmp_path, lean_digits, SHORT_DIGITS, layout={"optimizer": 2})
     job.kill_rank()
     job.wait_recovery(optimizer=2)
     muster.client.layout(job.id, optimizer=1)
