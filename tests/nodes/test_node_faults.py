@@ -35,7 +35,8 @@ from workers.host.process import folder_of
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 400}
 """Lasts over five minutes while it is held, and the faults take about one. The Compose test has the same baseline."""
-SHORT: dict[str, Any] = {"epochs": None, "steps": 150}
+SHORT: dict[str, Any] = {"epochs": 40}
+"""160 steps. Several files share this baseline."""
 RANKS = 3
 
 
@@ -212,7 +213,7 @@ def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines, 
     """There is no capacity elsewhere, and the deadline is 20 seconds."""
     muster = cluster.muster
     cluster.resize(2)
-    job = muster.submit(params=held(tmp_path), ranks=ONE, shards=2, **SHORT)
+    job = muster.submit(params=held(tmp_path), ranks=ONE, shards=2, epochs=None, steps=150)
     wait_step(muster, job, 2)
     (mine,) = places(cluster, muster, job)
     (other,) = cluster.running.keys() - {HEAD, mine}
