@@ -17,19 +17,24 @@ from workers.host.forking import ForkServers
 from workers.local import run_local
 
 
+def train(code: Path, changes: dict, folder: Path, servers: ForkServers) -> str:
+    """Train a program in a new subfolder, and return its result or its error as JSON."""
+    scratch = Path(tempfile.mkdtemp(dir=folder))
+    spec = read_spec(code) | changes
+    try:
+        result = run_local(spec, code, ranks_of(spec), scratch, servers=servers).result
+    except LocalFailed as error:
+        result = {"error": str(error)}
+    return msgspec.json.encode(result).decode()
+
+
 def main() -> None:
     """Run the command line."""
     folder = Path(sys.argv[1])
     servers = ForkServers(folder, timedelta(seconds=30))
     for line in sys.stdin:
         code, changes = json.loads(line)
-        scratch = Path(tempfile.mkdtemp(dir=folder))
-        spec = read_spec(Path(code)) | changes
-        try:
-            result = run_local(spec, Path(code), ranks_of(spec), scratch, servers=servers).result
-        except LocalFailed as error:
-            result = {"error": str(error)}
-        sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
+        sys.stdout.write(train(Path(code), changes, folder, servers) + "\n")
         sys.stdout.flush()
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
+from tests.migrations import local_trainer
 from tests.migrations.keep import COMBINED, KEPT, NEW_MODEL, RECIPE, ROLLBACK, write_sources
 from tests.migrations.recorded import find_recorded, record
 from tests.migrations.releases import LATEST, build_environment, extract_release, select_pinned
@@ -49,6 +51,12 @@ OTHER_MODES = {
 }
 
 
+def parse_result(tree: Path, text: str) -> dict:
+    result = json.loads(text)
+    assert "error" not in result, f"{tree}: {result['error']}"
+    return select_pinned(result)
+
+
 @contextmanager
 def run_trainer(tree: Path, folder: Path):
     """Yield a function that trains a program with a tree's code. A relative code folder is that tree's own."""
@@ -58,9 +66,7 @@ def run_trainer(tree: Path, folder: Path):
 
         def train(code: Path, changes: dict) -> dict:
             print(json.dumps([str(tree / code), changes]), file=process.stdin, flush=True)
-            result = json.loads(process.stdout.readline())
-            assert "error" not in result, f"{tree}: {result['error']}"
-            return select_pinned(result)
+            return parse_result(tree, process.stdout.readline())
 
         yield train
 
@@ -76,19 +82,14 @@ def train_released(release, tmp_path_factory):
         yield train
 
 
-@pytest.fixture(scope="module")
-def train_current(tmp_path_factory):
-    with run_trainer(ROOT, tmp_path_factory.mktemp("current")) as train:
-        yield train
-
-
 @pytest.fixture
-def check_same_end(request, train_current):
+def check_same_end(request, tmp_path_factory):
     """A function that trains a program in this tree, and compares its result with the release's."""
 
     def check(code: Path, changes: dict) -> None:
         name = request.node.name
-        current = train_current(code, changes)
+        folder = tmp_path_factory.mktemp("current")
+        current = parse_result(ROOT, local_trainer.train(ROOT / code, changes, folder, SERVERS))
         if current != find_recorded(LATEST, name):  # also after an edit of the program or its data
             released = request.getfixturevalue("train_released")(code, changes)
             record(LATEST, name, released)
