@@ -56,7 +56,7 @@ def test_installation_opens_whole(stored, tmp_path):
     migrate_files(tmp_path)
     after = count_rows(tmp_path)
     assert [table for table, count in before.items() if after.get(table, 0) < count] == []
-    with closing(Bench(tmp_path)) as bench:
+    with closing(Bench(tmp_path)) as bench, bench.operator:  # otherwise each request starts an event loop
         jobs = [job["id"] for job in read(bench, "/v1/jobs")["jobs"]]
         assert len(jobs) == before["muster.db jobs"]
         for job in jobs:
