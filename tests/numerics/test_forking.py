@@ -19,13 +19,15 @@ from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.service_fixture import has_ended
 from workers.common.errors import ForkFailed
-from workers.common.wire.forks import JOB_PYTHONPATH
+from workers.common.wire.forks import JOB_PYTHONPATH, PROGRAM, Kind
 from workers.host import forking
 from workers.host.environment import MARK, environment
 from workers.host.forking import ForkServers
 from workers.host.process import RankProcess, marked, spawn
 
 pytestmark = [pytest.mark.mindspore]
+WITHOUT_MINDSPORE = Kind(PROGRAM.entry, loads="json")
+"""For tests of a server's life cycle. Their ranks get no work, so they need no MindSpore."""
 
 
 @pytest.fixture
@@ -75,12 +77,18 @@ def test_rank_is_identified_by_its_marker_and_command_line(rank: RankProcess, ma
     assert os.getpgid(rank.pid) == rank.pid
 
 
-def test_a_server_that_was_killed_leaves_its_ranks_alive(rank: RankProcess, tmp_path: Path, mark: str) -> None:
+def test_a_server_that_was_killed_leaves_its_ranks_alive(
+    tmp_path: Path, mark: str, request: pytest.FixtureRequest
+) -> None:
+    servers = ForkServers(tmp_path, timedelta(seconds=1), WITHOUT_MINDSPORE)
+    rank = spawn(mark, tmp_path / "rank", environment(os.environ, {}, mark), servers)
+    request.addfinalizer(rank.close)
+    request.addfinalizer(rank.kill)
     server = server_of(rank)
     server.kill()
     eventually(lambda: has_ended(server))
     assert not rank.has_ended()
-    another = spawn("other", tmp_path / "other", environment(os.environ, {}, "other"), SERVERS)
+    another = spawn("other", tmp_path / "other", environment(os.environ, {}, "other"), servers)
     assert server_of(another) != server, "the next host starts a new one"
     another.kill()
     another.close()
@@ -91,7 +99,7 @@ def test_a_server_that_was_killed_leaves_its_ranks_alive(rank: RankProcess, tmp_
 
 
 def test_a_server_that_hangs_is_replaced(tmp_path: Path, mark: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    servers = ForkServers(tmp_path, timedelta(seconds=1))
+    servers = ForkServers(tmp_path, timedelta(seconds=1), WITHOUT_MINDSPORE)
     env = environment(os.environ, {}, mark)
     rank = spawn(mark, tmp_path / "rank", env, servers)
     server = server_of(rank)
@@ -137,7 +145,7 @@ def test_a_rank_ends_with_its_host(tmp_path: Path) -> None:
 
 def test_one_fork_server_per_environment_exits_when_idle(tmp_path: Path) -> None:
     deep = tmp_path / ("a folder with a long name " * 5)
-    servers = ForkServers(deep, timedelta(seconds=1))
+    servers = ForkServers(deep, timedelta(seconds=1), WITHOUT_MINDSPORE)
     ranks = [
         spawn(str(number), tmp_path / str(number), environment(os.environ, chosen, str(number)), servers)
         for number, chosen in enumerate(({}, {"MINE": "1"}, {"ASCEND_RT_VISIBLE_DEVICES": "3"}))
