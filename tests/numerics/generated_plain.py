@@ -3,6 +3,7 @@
 Usage: generated_plain CASES TARGET. Both are pickle files: a list of (options, overflowed steps), and their results.
 """
 
+import gc
 import pickle
 import sys
 from pathlib import Path
@@ -86,6 +87,7 @@ def evaluate(parts, options):
 
 def train(options, overflowed):
     """Sparse gradients work only in graph mode, and cannot be accumulated."""
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     ms.set_context(mode=ms.GRAPH_MODE if options["sparse"] else ms.PYNATIVE_MODE)
     parts = program.make_parts(options)
     if options["modes"] in TRAINING_MODES:

@@ -105,7 +105,7 @@ CORRECTED = {
     "left over": [],
 }
 NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compiled rate": {"optimizer": "halved"}}
-NAMED |= {"mean in blocks": UNEVEN | {"execution": "blocks"}}
+NAMED |= {"mean in blocks": UNEVEN | {"execution": "blocks", "evaluation": "none"}}
 NAMED |= REPORTING | {"sum in a dict": {"form": "named_sum", "execution": "eager", "steps": 1}}
 
 
@@ -159,13 +159,20 @@ def train_plainly(cases, folder):
 
 @pytest.fixture(scope="module")
 def results(request, tmp_path_factory):
-    """The options and both results of each selected program. One process trains them all."""
+    """The options and Muster's result of each selected program. One process trains them all."""
     names = dict.fromkeys(list_selected(request, "results"))
     cases = [DEFAULTS | NAMED[name] if name in NAMED else draw_program(name) for name in names]
-    folder = tmp_path_factory.mktemp("generated")
-    ours = train_with_muster(cases, folder)
-    plain = train_plainly([(a, b.get("overflowed", ())) for a, b in zip(cases, ours, strict=True)], folder)
-    return dict(zip(names, zip(cases, ours, plain, strict=True), strict=True))
+    ours = train_with_muster(cases, tmp_path_factory.mktemp("generated"))
+    return dict(zip(names, zip(cases, ours, strict=True), strict=True))
+
+
+@pytest.fixture(scope="module")
+def comparisons(request, results, tmp_path_factory):
+    """The options and both results of each program that a selected test compares with plain MindSpore."""
+    compared = {name: results[name] for name in list_selected(request, "comparisons")}
+    cases = [(options, ours.get("overflowed", ())) for options, ours in compared.values()]
+    plain = train_plainly(cases, tmp_path_factory.mktemp("plain"))
+    return {name: (*compared[name], result) for name, result in zip(compared, plain, strict=True)}
 
 
 def flatten(arrays):
@@ -184,14 +191,14 @@ def assert_equal_to_plain(options, ours, plain):
 
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("case", TRAINED)
-def test_known_pitfalls_train_as_in_plain_mindspore(case, results):
-    assert_equal_to_plain(*results[case])
+def test_known_pitfalls_train_as_in_plain_mindspore(case, comparisons):
+    assert_equal_to_plain(*comparisons[case])
 
 
 @pytest.mark.sample(DRAWS_IN_CI)
 @pytest.mark.parametrize("case", range(DRAWS))
-def test_generated_programs_train_as_in_plain_mindspore(case, results):
-    options, ours, plain = results[case]
+def test_generated_programs_train_as_in_plain_mindspore(case, comparisons):
+    options, ours, plain = comparisons[case]
     if np.isfinite(flatten(plain["weights"])).all():
         assert_equal_to_plain(options, ours, plain)
     else:
@@ -199,8 +206,8 @@ def test_generated_programs_train_as_in_plain_mindspore(case, results):
 
 
 @pytest.mark.parametrize("case", REPORTING)
-def test_further_scalars_are_reported_as_means_over_the_global_batch(case, results):
-    options, ours, plain = results[case]
+def test_further_scalars_are_reported_as_means_over_the_global_batch(case, comparisons):
+    options, ours, plain = comparisons[case]
     assert_equal_to_plain(options, ours, plain)
     assert ours["metrics"] == pytest.approx(plain["metrics"], rel=1e-5)
 
