@@ -41,8 +41,8 @@ def main():
     folder = Path(sys.argv[1])
     found = {}
     work = work_of(checked(read_spec(folder), 1), folder, 0, "")
-    gc.freeze()
     for case in sys.argv[2:]:
+        gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
         try:
             found[case] = compare_runs(replace_case(work, case), ActivityPage(Path("phase")))
         except ProgramError as error:
