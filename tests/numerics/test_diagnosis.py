@@ -113,8 +113,9 @@ def test_the_weights_are_those_of_plain_mindspore_without_the_dropped_batches(tm
     np.testing.assert_allclose(np.frombuffer(found, np.float32), train_plainly(applied)[0], atol=1e-6)
 
 
-def test_an_fp16_job_names_a_nan_input_and_reports_its_steps(tmp_path, capfd):
+def test_an_fp16_job_names_a_nan_input_and_reports_its_steps(tmp_path, capfd, monkeypatch):
     """The optimizer's own counter and the loss scale confirm the counts."""
+    monkeypatch.setattr(local, "ForkServers", lambda *_: SERVERS)
     changes = ["precision.compute=fp16", "on_anomaly=rollback", "anomaly.rollback_steps=3", "params.linear=true"]
     result = local.train(FAULTY, 2, [*changes, f"params.bad=[[nan, {sample_of(17)}]]"], tmp_path)
     storage = FolderStorage(tmp_path / "storage")
