@@ -190,7 +190,7 @@ def test_overflows_and_rollbacks_do_not_count_as_updates(tmp_path):
     from tests.programs.averaged.program import ramp
 
     fields = {"precision": {"compute": "fp16"}, "on_anomaly": "rollback", "anomaly": {"rollback_steps": 2}}
-    ended = train(CODE, 1, tmp_path, steps=16, **fields, **EACH_STEP)
+    ended = train(CODE, 1, tmp_path, steps=16, evaluate_every=0, **fields, **EACH_STEP)
     counts = ended.result.step_counts
     assert min(counts.overflowed, counts.rolled_back, counts.applied) > 0
     applied = {
