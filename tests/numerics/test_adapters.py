@@ -105,7 +105,7 @@ def test_new_tokens_are_trained_identically_in_every_layout(tmp_path):
     base = write_model(tmp_path / "base", num_key_value_heads=2)
     data = write_chats(tmp_path / "chats.jsonl")
     params = {"model": str(base), "data": str(data), "lora": 2, "add_tokens": "你好,<unused>", "parts": 2}
-    params["lora_dropout"] = 0.25
+    params |= {"lora_dropout": 0.25, "validation": 0}
     spec = {"params": params, "epochs": None, "steps": 3, "execution": "eager"}
     single = train(PROGRAM, 1, tmp_path, **spec).result
     parallel = train(PROGRAM, 2, tmp_path / "parallel", layout={"tensor": 2}, **spec).result
