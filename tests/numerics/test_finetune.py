@@ -65,8 +65,9 @@ def test_trimmed_padding_does_not_change_the_losses(tmp_path):
     documents = [{"input_ids": rng.integers(1, 37, size).tolist()} for size in (9, 72, 73, 141, 30, 2)]
     data.write_text("".join(f"{json.dumps(document)}\n" for document in documents))
     spec = {"shards": 3, "shard_batch": 1}
-    trimmed = fine_tune(tmp_path / "trimmed", "llama", {"data": str(data), "pack": None}, **spec)
-    padded = fine_tune(tmp_path / "padded", "llama", {"data": str(data), "pack": False}, execution="eager", **spec)
+    params = {"data": str(data), "config": {"num_hidden_layers": 1}}
+    trimmed = fine_tune(tmp_path / "trimmed", "llama", params | {"pack": None}, **spec)
+    padded = fine_tune(tmp_path / "padded", "llama", params | {"pack": False}, execution="eager", **spec)
     losses = [[record.value for record in run.records if record.name == "loss"] for run in (trimmed, padded)]
     assert len(losses[0]) == 8
     np.testing.assert_allclose(*losses, rtol=1e-4)
