@@ -11,7 +11,8 @@ from tests.numerics.test_regroup import SPEC, crew, like
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Result
-from workers.local import run_local
+from workers.host.process import RankProcess
+from workers.local import LocalRun, run_local
 
 pytestmark = [pytest.mark.mindspore]
 
@@ -55,14 +56,21 @@ def test_senders_continue_after_a_failed_handover(alone: Result, tmp_path: Path)
         assert like(made.result(), alone)
 
 
+class SecondPartitionSpares(LocalRun):
+    """A run whose spare ranks all build the second partition."""
+
+    def _start(self, host: int, layout: Layout, mesh_position: int) -> RankProcess:
+        return super()._start(host, layout, min(host, 1))
+
+
 @pytest.mark.parametrize("road", [pytest.param("", marks=pytest.mark.endurance), "copied"])
 def test_sole_holder_hands_its_partition_to_a_joining_rank(
     road: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MUSTER_ROAD", road)
-    with crew(tmp_path, 2, 2, SPREAD, **fields(layout={"tensor": 2})) as made:
+    with crew(tmp_path, 2, 1, SPREAD, kind=SecondPartitionSpares, **fields(layout={"tensor": 2})) as made:
         made.until(5)
-        made.go([0, 3], leaving=[1], givers=[0, 1])
+        made.go([0, made.add()], leaving=[1], givers=[0, 1])
         assert like(made.result(), alone)
 
 
