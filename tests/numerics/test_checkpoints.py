@@ -1,17 +1,16 @@
 """Checkpoints that real ranks write from live memory restore bitwise, in another layout and after corruption."""
 
-import subprocess
-import sys
-
+import numpy as np
 import pytest
 
 from service.settings import ROOT
 from tests.messages import has_code
 from tests.numerics.runs import resume_training, train
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import locate_tensors
+from workers.common.storage.index import DTYPES, TensorSpec, locate_tensors
 from workers.common.storage.lineage import read_lineage, seal
 from workers.common.storage.verifying import find
+from workers.weights.formats import LazyTensor, encode_ckpt
 
 pytestmark = [pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "slow_saves"
@@ -67,21 +66,19 @@ def test_ranks_replace_a_save_that_failed_after_the_fence(tmp_path):
 
 
 def test_mindspore_loads_every_dtype_from_a_chunked_ckpt_file(tmp_path):
-    code = """
-import sys, mindspore as ms, numpy as np
-from workers.common.storage.index import DTYPES, TensorSpec
-from workers.weights.formats import LazyTensor, encode_ckpt
-ms.Tensor([1], ms.bfloat16).asnumpy()
-arrays = {name: np.arange(393, dtype="f4").reshape(3, 131).astype(name) for name in DTYPES if name != "complex64"}
-arrays["scalar"] = np.array(2.5)
-def split(data):
-    return lambda: iter([data[:5], data[5:]])
-tensors = {name: LazyTensor(TensorSpec(a.dtype.name, a.shape), split(a.tobytes())) for name, a in arrays.items()}
-with open(sys.argv[1], "wb") as file:
-    file.writelines(encode_ckpt(tensors))
-loaded = ms.load_checkpoint(sys.argv[1])
-for name, array in arrays.items():
-    found = loaded[name].asnumpy()
-    assert (found.dtype, found.shape, found.tobytes()) == (array.dtype, array.shape, array.tobytes()), name
-"""
-    subprocess.run([sys.executable, "-c", code, tmp_path / "weights.ckpt"], cwd=ROOT, check=True)
+    import mindspore as ms
+
+    def split(array):
+        data = array.tobytes()
+        return LazyTensor(TensorSpec(array.dtype.name, array.shape), lambda: iter([data[:5], data[5:]]))
+
+    ms.Tensor([1], ms.bfloat16).asnumpy()  # registers bfloat16 with NumPy
+    arrays = {name: np.arange(393, dtype="f4").reshape(3, 131).astype(name) for name in DTYPES if name != "complex64"}
+    arrays["scalar"] = np.array(2.5)
+    path = tmp_path / "weights.ckpt"
+    with path.open("wb") as file:
+        file.writelines(encode_ckpt({name: split(array) for name, array in arrays.items()}))
+    loaded = ms.load_checkpoint(str(path))
+    for name, array in arrays.items():
+        found = loaded[name].asnumpy()
+        assert (found.dtype, found.shape, found.tobytes()) == (array.dtype, array.shape, array.tobytes()), name

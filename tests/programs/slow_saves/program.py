@@ -5,12 +5,19 @@ import threading
 import time
 
 import numpy as np
-from mindspore import nn
+from mindspore import nn, ops
 
 from workers.common.errors import StorageError
 from workers.common.storage import checkpoint, staging
 from workers.common.storage.folder import FolderStorage
 from workers.rank.trainer import Trainer
+
+cross_entropy = ops.SparseSoftmaxCrossEntropyWithLogits()
+"""It compiles faster than nn.CrossEntropyLoss."""
+
+
+def loss(logits, labels):
+    return cross_entropy(logits, labels)
 
 
 def slow_down_saves(failing):
@@ -62,7 +69,7 @@ def build(ctx):
     frozen.weight.requires_grad = False
     return ctx.Program(
         network=nn.SequentialCell(nn.Dense(5, 131), nn.BatchNorm1d(131), frozen, nn.Tanh(), nn.Dense(129, 3)),
-        loss=nn.CrossEntropyLoss(),
+        loss=loss,
         optimizer=lambda parameters: nn.Momentum(parameters, 0.1, 0.9),
         # Step 3 has a smaller micro-batch, so it compiles while a checkpoint is being written.
         dataset=(rng.standard_normal((39, 5), np.float32), rng.integers(0, 3, 39, np.int32)),
