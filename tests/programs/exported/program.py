@@ -38,7 +38,7 @@ class Loss(nn.Cell):
     def __init__(self):
         super().__init__()
         self.shift = Parameter(np.zeros(1, np.float32), name="2.gamma")
-        self.entropy = nn.CrossEntropyLoss()
+        self.entropy = ops.SparseSoftmaxCrossEntropyWithLogits()  # compiles faster than nn.CrossEntropyLoss
 
     def construct(self, logits, labels):
         return self.entropy(logits * (1 + self.shift), labels)
