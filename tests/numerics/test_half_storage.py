@@ -1,10 +1,7 @@
 """Frozen weights in 16 bits give bitwise the results of float32 storage."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 from contextlib import contextmanager
 
 import numpy as np
@@ -13,6 +10,7 @@ from safetensors.numpy import save_file
 
 from service.settings import ROOT
 from tests.messages import pattern
+from tests.numerics.forked import open_module
 from tests.numerics.runs import resume_training, train
 from tests.numerics.test_export import export, open_checkpoint, slow
 from tests.numerics.test_finetune import FIXTURES, LORA, fine_tune
@@ -39,14 +37,12 @@ def write_weights(folder, dtype):
 
 @contextmanager
 def open_trainer(folder, **environment):
-    command = [sys.executable, "-m", "tests.numerics.half_storage_check", folder / "phase"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, **pipes) as process:
+    with open_module("tests.numerics.half_storage_check", "phase", folder=folder, **environment) as (requests, replies):
 
         def run(case, dtype, fields, half_stored=True):
             params = {"case": case, "weights": write_weights(folder, dtype), "half_storage": half_stored}
-            print(json.dumps(fields | {"params": params}), file=process.stdin, flush=True)
-            return json.loads(process.stdout.readline())
+            print(json.dumps(fields | {"params": params}), file=requests, flush=True)
+            return json.loads(replies.readline())
 
         yield run
 
