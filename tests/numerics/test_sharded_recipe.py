@@ -55,7 +55,7 @@ def compare(case, ranks, folder, kind="weights", **spec):
 
 def compare_on_npus(case, ranks, folder, **spec):
     spec |= {"resources": {"npu": 1}, "precision": {"compute": "bf16"}, "transport": "hccl"}
-    return compare(case, ranks, folder, environment=create_node(folder, ranks).variables, **spec)
+    return compare(case, ranks, folder, environment=create_node(folder, ranks, tracing=False).variables, **spec)
 
 
 @pytest.mark.parametrize(
