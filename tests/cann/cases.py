@@ -733,6 +733,7 @@ if __name__ == "__main__":
     # Idle threads of MindSpore's pools would spin, and take most of the CPU time.
     ms.device_context.cpu.op_tuning.threads_num(1)
     ms.runtime.dispatch_threads_num(1)
+    ms.runtime.launch_blocking()
     gc.freeze()  # MindSpore collects garbage before each compilation
     results = {name: evaluate(each, each.formula or each.function, "float32") for name, each in CASES.items()}
     Path(sys.argv[1]).write_bytes(pickle.dumps(results))
