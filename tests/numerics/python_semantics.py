@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+import mindspore as ms
 import numpy as np
 
 from tests.numerics.one_process import step
@@ -17,6 +18,7 @@ from workers.common.local_spec import read_spec, validate, work_of
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.activity import ActivityPage
 from workers.compute.checks.python_semantics import PythonCheck
+from workers.compute.device.runtime import choose_device
 from workers.rank.preparation import prepare
 
 FIELDS = {
@@ -57,6 +59,8 @@ def describe(reason):
 
 
 def main():
+    choose_device(1)
+    ms.runtime.launch_blocking()  # or the dispatch threads spin during the passes in PyNative mode
     found = {}
     for case in sys.argv[2:]:
         gc.freeze()
