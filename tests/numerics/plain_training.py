@@ -51,7 +51,10 @@ def write(parameters, arrays):
 
 
 if __name__ == "__main__":
-    ms.runtime.launch_blocking()  # or the dispatch threads spin
+    # Idle threads of MindSpore's pools and dispatch queues would spin.
+    ms.device_context.cpu.op_tuning.threads_num(1)
+    ms.runtime.dispatch_threads_num(1)
+    ms.runtime.launch_blocking()
     found = [train(params) for params in pickle.loads(Path(sys.argv[1]).read_bytes())]
     assert not any(name.split(".")[0] == "workers" for name in sys.modules)
     Path(sys.argv[2]).write_bytes(pickle.dumps(found))
