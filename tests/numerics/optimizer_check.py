@@ -6,6 +6,7 @@ import zlib
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
 import mindspore as ms
 import msgspec
@@ -22,6 +23,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Layout
 from workers.compute.device.runtime import choose_device
+from workers.compute.internals.runtime import dispatch_inline
 from workers.compute.loading.context import load
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
@@ -129,6 +131,7 @@ def pynative_mode():
     load_program()
     ms.set_context(mode=ms.PYNATIVE_MODE)
     ms.runtime.launch_blocking()
+    dispatch_inline()
     try:
         yield
     finally:
@@ -173,7 +176,8 @@ def refuse_adamw(dtype, arguments):
 
 
 def profile(params):
-    with tempfile.TemporaryDirectory() as storage:
+    """Return a profile from the fewest timing rounds. The set of layouts does not depend on the times."""
+    with tempfile.TemporaryDirectory() as storage, patch.multiple(survey.__module__, TIMING_SECONDS=0):
         return survey(make_work(params, storage))
 
 

@@ -1,6 +1,5 @@
 """In every layout, an optimizer computes what it does in plain MindSpore, or the layout is refused."""
 
-import gc
 import importlib
 import multiprocessing
 import os
@@ -12,6 +11,7 @@ import pytest
 from service.planning.layouts import choices
 from service.settings import ROOT
 from tests.numerics.runs import train
+from workers.common.collector import freeze_imports
 from workers.common.messages.reason import kinds_in
 
 pytestmark = [pytest.mark.mindspore]
@@ -34,8 +34,8 @@ def sampled(*values):
 
 
 def call_check(name, *arguments):
-    modules = [importlib.import_module(f"tests.numerics.{prefix}optimizer_check") for prefix in ("", "eager_")]
-    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
+    with freeze_imports():  # also speeds up the collection that MindSpore runs before each compilation
+        modules = [importlib.import_module(f"tests.numerics.{prefix}optimizer_check") for prefix in ("", "eager_")]
     return next(getattr(module, name) for module in modules if hasattr(module, name))(*arguments)
 
 
