@@ -4,7 +4,7 @@ import base64
 import hashlib
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from urllib.parse import parse_qsl, urlsplit
 
@@ -25,7 +25,15 @@ EXPIRED = "oidc_sign_in_expired"
 
 @pytest.fixture(scope="module")
 def provider():
-    with run_provider() as issuer, httpx.Client(base_url=issuer, trust_env=False) as client:
+    import httpcore2
+
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        run_provider() as issuer,
+        httpx.Client(base_url=issuer, trust_env=False) as client,
+    ):
+        # Authlib creates a client for each request, and each would parse the system's CA certificates.
+        patch.setattr(httpcore2, "default_ssl_context", cache(httpcore2.default_ssl_context))
         yield client
 
 
