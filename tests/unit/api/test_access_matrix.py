@@ -7,6 +7,7 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 import pytest
+from anyio.from_thread import start_blocking_portal
 from fastapi.routing import iter_route_contexts
 
 from api.finetune.report import Report
@@ -195,10 +196,19 @@ def test_every_route_has_a_policy(bench):
     assert list_routes(bench) == sorted(POLICY_OF)
 
 
+@pytest.fixture
+def portal():
+    """One event loop for all requests. A test client otherwise starts a loop and its threads for each."""
+    with start_blocking_portal() as started:
+        yield started
+
+
 @pytest.mark.parametrize(("team", "callers"), [("vision", CALLERS), ("default", ("shared",))])
-def test_every_route_enforces_its_policy(bench, tmp_path, monkeypatch, team, callers):
+def test_every_route_enforces_its_policy(bench, portal, tmp_path, monkeypatch, team, callers):
     monkeypatch.setattr("api.rest.routes.finetune.run_isolated", lambda *_: Report())  # there is no model to check
     world = World(bench, team)
+    for client in world.clients.values():
+        client.portal = portal
     violations = []
     with closing(sqlite3.connect(tmp_path / "muster.db")) as database, closing(sqlite3.connect(":memory:")) as saved:
         database.execute("PRAGMA synchronous=OFF")
