@@ -4,7 +4,7 @@ The real reconciler and SQLite store run against a fake cluster. The controller 
 cluster call. happenings.py selects the events.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -50,6 +50,24 @@ MESSAGES = (
 )
 FIXED = {english for english, _ in reason.MESSAGES.values()}
 """Messages that are recognized by their English text."""
+
+# These run after every turn, and building a statement takes longer than executing it.
+JOBS = sa.select(t.jobs.c.id, t.jobs.c.phase, t.jobs.c.step, t.jobs.c.reason)
+GENERATIONS = sa.select(t.generations.c.job, t.generations.c.number, t.generations.c.seal, t.generations.c.from_step)
+OPEN_GENERATIONS = sa.select(t.generations.c.hosts, t.generations.c.state).where(
+    t.generations.c.job == sa.bindparam("job"), t.generations.c.state != "ENDED"
+)
+OPEN_COUNTS = (
+    sa.select(t.generations.c.job, t.generations.c.state, sa.func.count().label("open"))
+    .where(t.generations.c.state != "ENDED")
+    .group_by(t.generations.c.job, t.generations.c.state)
+)
+KEPT_CHECKPOINTS = sa.select(t.checkpoints).where(t.checkpoints.c.is_deleted.is_(False))
+HOSTS = (
+    sa.select(t.hosts.c.node, t.jobs.c.team, t.jobs.c.spec["resources"]["cpu"].as_float().label("cpu"))
+    .join(t.jobs)
+    .where(t.hosts.c.state != "GONE")
+)
 
 
 class Crash(BaseException):
@@ -193,22 +211,17 @@ class Run:
     def check(self) -> None:
         """Check the invariants with SQL queries."""
         with reading(self.engine) as connection:
-            for row in connection.execute(sa.select(t.jobs)).mappings():
+            for row in connection.execute(JOBS).mappings():
                 self._check_job(row)
-            columns = (t.generations.c.job, t.generations.c.state)
-            live = sa.select(*columns, sa.func.count().label("open")).group_by(*columns)
-            for row in connection.execute(live.where(t.generations.c.state != "ENDED")).mappings():
+            for row in connection.execute(OPEN_COUNTS).mappings():
                 _hold(row["open"] == 1, f"{row['open']} {row['state']} generations of {row['job']}")
-            wanted = sa.select(t.checkpoints).where(t.checkpoints.c.is_deleted.is_(False))
-            kept = [(row.job, row.number, row.step) for row in connection.execute(wanted)]
-            wanted = sa.select(
-                t.generations.c.job, t.generations.c.number, t.generations.c.seal, t.generations.c.from_step
-            )
-            generations = [dict(row) for row in connection.execute(wanted).mappings()]
+            kept = [(row.job, row.number, row.step) for row in connection.execute(KEPT_CHECKPOINTS)]
+            generations = [dict(row) for row in connection.execute(GENERATIONS).mappings()]
+            hosts = connection.execute(HOSTS).all()
         if (kept, generations) != self.looked:
             self._check_lineage(kept, generations)
             self.looked = (kept, generations)
-        self._check_capacity()
+        self._check_capacity(hosts)
         trains = [
             (h.order.work.job, h.rank.generation)
             for h in self.world.hosts.values()
@@ -217,11 +230,8 @@ class Run:
         for job in self.jobs:
             _hold(len({item for item in trains if item[0] == job}) <= 1, f"two generations of {job} train")
 
-    def _check_capacity(self) -> None:
+    def _check_capacity(self, rows: Sequence[Any]) -> None:
         """Check that the hosts overbook no node and exceed no team's limit."""
-        wanted = sa.select(t.hosts.c.node, t.jobs.c.team, t.jobs.c.spec["resources"]["cpu"].as_float().label("cpu"))
-        with reading(self.engine) as connection:
-            rows = connection.execute(wanted.join(t.jobs).where(t.hosts.c.state != "GONE")).all()
         for name, node in self.world.nodes.items():
             _hold(sum(row.cpu for row in rows if row.node == name) <= node.total["CPU"], f"node {name} is overbooked")
         for team, limit in self.limits.items():
@@ -272,8 +282,7 @@ class Run:
     def trains(self, job: str) -> int:
         """Return the job's rank count according to the controller, if it is training with no change planned."""
         with reading(self.engine) as connection:
-            wanted = sa.select(t.generations.c.hosts, t.generations.c.state)
-            open_ones = connection.execute(wanted.where(t.generations.c.job == job, t.generations.c.state != "ENDED"))
+            open_ones = connection.execute(OPEN_GENERATIONS, {"job": job})
             found = [row.hosts if row.state == "LIVE" else [] for row in open_ones]
         if len(found) != 1:
             return 0
