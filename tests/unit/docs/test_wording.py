@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 
 import msgspec
 import pytest
@@ -66,6 +67,7 @@ RETIRED_IDENTIFIERS = {
         "service/housekeeping/|workers/(common/storage|weights|script|snapshot|compute/(script|optimizers/eager))/",
     ),
 }
+RETIRED_PATTERNS = {re.compile(rf"\b({pattern})\b"): entry for pattern, entry in RETIRED_IDENTIFIERS.items()}
 RELEASED_FIELDS = {"shards", "is_compact", "audit", "replay", "replay_of"}
 """Allowed as fields and attributes, because specs, messages or manifests have these names."""
 RELEASED_ENCODINGS = {
@@ -148,16 +150,22 @@ def list_identifiers(tree):
     return names
 
 
+@cache
+def match_retired(name):
+    """Return the entries of RETIRED_IDENTIFIERS that match an identifier. Most names occur in many modules."""
+    words = " ".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)).lower()
+    return [entry for pattern, entry in RETIRED_PATTERNS.items() if pattern.search(words)]
+
+
 def find_retired_identifiers(path, tree):
     """Map each retired identifier in a module, or its file name, to the replacement."""
     names = list_identifiers(tree) | {path.rpartition("/")[2].removesuffix(".py")}
-    words = {name: " ".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)).lower() for name in names}
-    found = {}
-    for pattern, (replacement, allowed) in RETIRED_IDENTIFIERS.items():
-        if allowed is None or not re.match(allowed, path):
-            retired = re.compile(rf"\b({pattern})\b")
-            found |= {name: replacement for name, text in words.items() if retired.search(text)}
-    return found
+    return {
+        name: replacement
+        for name in names
+        for replacement, allowed in match_retired(name)
+        if allowed is None or not re.match(allowed, path)
+    }
 
 
 def test_retired_identifiers_are_found_outside_their_exceptions():
