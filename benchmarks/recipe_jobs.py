@@ -34,6 +34,13 @@ PLAIN_ADAMW: Json = {"learning_rate": 1e-4, "schedule": "constant", "warmup": 0,
 PLAIN_ADAMW |= {"clip_norm": 0, "validation": 0}
 """The params with which the recipe computes the same steps as a bare training loop."""
 LOSS_TOLERANCE = 1e-4
+ROUTED_TOLERANCE = 3e-4
+ROUTED_DRIFT = 0.01
+"""With experts, losses may differ by ROUTED_TOLERANCE plus this share of their change since the first step.
+
+Rounding decides near ties between experts. In transformers, giving one of 1,024 tokens its next-best expert changes
+that step's loss by up to 1.2e-4, and the loss three steps later by 0.55 % of its change.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +158,13 @@ def train_recipe(spec: Json, scratch: Path) -> Training:
     return Training(seconds, metrics, max(peaks))
 
 
-def compare_steps(row: str, ours: Training, peer: str, theirs: Training) -> Result:
+def compare_steps(row: str, ours: Training, peer: str, theirs: Training, *, has_experts: bool = False) -> Result:
     """Return the step times of two runs that must have equal losses."""
     found, expected = (run.metrics["loss"] for run in (ours, theirs))
-    error = float(np.max([abs(one - other) for one, other in zip(found, expected, strict=True)]))
-    wrong = "" if error <= LOSS_TOLERANCE else f"Muster has the losses {found}, and {peer} has {expected}"
+    errors = np.array([abs(one - other) for one, other in zip(found, expected, strict=True)])
+    changes = np.abs(np.subtract(expected, expected[0]))
+    tolerances = ROUTED_TOLERANCE + ROUTED_DRIFT * changes if has_experts else LOSS_TOLERANCE
+    wrong = "" if np.all(errors <= tolerances) else f"Muster has the losses {found}, and {peer} has {expected}"
     details = {"peak RSS, GB": ours.peak_bytes / 1e9, f"peak RSS of {peer}, GB": theirs.peak_bytes / 1e9}
-    details["largest loss difference"] = error
+    details["largest loss difference"] = float(errors.max())
     return Result(row, [ours.step_seconds], {peer: [theirs.step_seconds]}, wrong, details)

@@ -49,4 +49,5 @@ def measure(request: Request) -> Iterator[Result]:
     runs = filter(None, call_torch(PEERS / "transformers_step.py", *calls))
     for row, theirs in zip(cases, runs, strict=True):
         ours = jobs.train_recipe(jobs.choose_spec(params[row], 1, STEPS), scratch)
-        yield jobs.compare_steps(row, ours, "transformers", jobs.Training(**theirs))
+        has_experts = row.startswith("experts")
+        yield jobs.compare_steps(row, ours, "transformers", jobs.Training(**theirs), has_experts=has_experts)

@@ -17,7 +17,7 @@ TRAINING_ROWS = (
         unit="GB",
         measurement="finetune",
         goal=Ratio(1),
-        limit=Ratio(1.6),
+        limit=Ratio(1.1),
     ),
     Row(
         name="lora-step",
@@ -25,7 +25,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="steps",
         goal=Ratio(1),
-        limit=Ratio(4.2),
+        limit=Ratio(3.4),
     ),
     Row(
         name="full-step",
@@ -68,11 +68,11 @@ TRAINING_ROWS = (
         unit="s",
         measurement="long_context",
         goal=Ratio(0.9),
-        limit=Ratio(2.5),
+        limit=Ratio(1.6),
     ),
     Row(name="grpo", title="GRPO step", unit="s", measurement="grpo", goal=Ratio(0.6), limit=Ratio(1.15)),
     Row(
-        name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.6)
+        name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.5)
     ),
     Row(name="gpt", title="Own GPT, step", unit="s", measurement="own_model", goal=Ratio(1.2), limit=Ratio(3)),
     Row(
@@ -81,7 +81,7 @@ TRAINING_ROWS = (
         unit="GB",
         measurement="own_model",
         goal=Ratio(1),
-        limit=Ratio(3),
+        limit=Ratio(2.2),
     ),
     Row(
         name="gpt-tensor",

@@ -19,6 +19,15 @@ def test_steps_are_compared_without_the_first_and_need_the_peers_losses(loss, is
     assert (result.muster, result.references, bool(result.wrong)) == ([2], {"peer": [5]}, is_wrong)
 
 
+@pytest.mark.parametrize(
+    ("losses", "is_wrong"),
+    [([3.0002, 2.001, 0.99], False), ([3.001, 2, 1], True), ([3, 2, 1.03], True), ([3, 2, math.nan], True)],
+)
+def test_the_losses_of_experts_may_drift_by_a_share_of_their_change(losses, is_wrong):
+    ours, theirs = (Training([1, 1, 1], {"loss": each}, 1) for each in (losses, [3, 2, 1]))
+    assert bool(compare_steps("row", ours, "peer", theirs, has_experts=True).wrong) == is_wrong
+
+
 @pytest.mark.parametrize("change", [{"steps": 71}, {"losses": [0.4]}, {"losses": [3, 0.5]}, {"losses": [3, math.nan]}])
 def test_a_fine_tune_with_less_work_or_another_loss_is_wrong(change):
     theirs = finetune.Run(1, 1, 72, [3, 0.4])
