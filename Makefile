@@ -47,12 +47,13 @@ ifeq ($(origin PYTHON),command line)
 	  { echo "$(VENV) already has $$($(BIN)/python -V); run make clean to replace it"; exit 2; }
 endif
 
+# Syncing removes unlisted packages, so an environment with the development packages gets their lock file.
 $(RUNTIME_STAMP): deploy/runtime.txt deploy/bootstrap.txt
 	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) was not found; install Python 3.11 or 3.12 with venv"; exit 2; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] not in ((3, 11), (3, 12)) and "$(PYTHON) is not Python 3.11 or 3.12; set PYTHON")'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r deploy/bootstrap.txt
-	$(SYNC) $<
+	$(SYNC) $(if $(wildcard $(STAMP)),deploy/requirements.txt,$<)
 	$(BIN)/python -W ignore -m compileall -q -j 0 -x '$(RARELY_IMPORTED)' $(VENV)/lib
 	@printf '#!/bin/sh\nPYTHONPATH="%s" exec "%s/python" -P -m api.cli "$$@"\n' "$(CURDIR)" "$(CURDIR)/$(BIN)" > $(BIN)/muster
 	@chmod +x $(BIN)/muster
@@ -115,7 +116,7 @@ one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py
 cann: setup ## build the CANN emulator of the tests into .tools/cann; needs g++
 	PYTHONPATH=. $(BIN)/python -m tests.cann.build
 
-system: ## install the Debian packages of make test-mechanisms and make bench; needs root
+system: ## install the Debian packages of make test-mechanisms; needs root
 	@missing=$$(dpkg-query -W -f='$${Package} $${db:Status-Status}\n' $(DEBIAN_PACKAGES) 2>&1 | grep -v ' installed$$' || true); \
 	if [ -n "$$missing" ]; then \
 	  if [ $$(id -u) = 0 ]; then apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends $(DEBIAN_PACKAGES); \
@@ -172,6 +173,7 @@ endurance: system setup tools test-arm ## run the long tests that CI omits (hour
 	$(BIN)/pytest -q -m endurance $(ALONE)
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
+bench: DEBIAN_PACKAGES = g++ gcc git hey libc6-dev libgomp1
 bench: system cann ## run the scoreboard on an idle machine, and update docs/performance.md; ROWS="kill rescale" runs only these rows
 	PYTHONPATH=. $(BIN)/python -m benchmarks $(ROWS)
 

@@ -5,6 +5,7 @@ the last release replaces benchmarks/scoreboard.json, and regenerates the publis
 """
 
 import argparse
+import io
 import signal
 import subprocess
 import sys
@@ -46,8 +47,10 @@ def parse_options(arguments: Sequence[str]) -> argparse.Namespace:
             options.commit = run_git("rev-parse", "--short=8", "--verify", f"{revision}^{{commit}}")
             # The services of some earlier revisions let Ray probe cloud metadata addresses.
             run_git("merge-base", "--is-ancestor", RELEASE_0_4, options.commit)
+        except FileNotFoundError:
+            parser.error("git was not found; install it with `apt-get install git`")
         except subprocess.CalledProcessError:
-            remedy = f"use {choices}, and run `git fetch --unshallow` in a shallow clone"
+            remedy = f"run the scoreboard in a Git clone that is not shallow, and compare with {choices}"
             parser.error(f"--release {options.release!r} is not in the Git history since 0.4.0; {remedy}")
     return options
 
@@ -111,6 +114,8 @@ def main(arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:

@@ -3,6 +3,7 @@
 README_CLAIMS = {
     "Lose a rank or a node, and keep training.": [
         "e2e/test_demo.py",
+        "nodes/test_node_faults.py::test_node_faults_preserve_the_weights",
     ],
     "Use the capacity that is free.": [
         "e2e/test_demo.py",

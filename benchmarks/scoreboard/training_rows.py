@@ -74,10 +74,10 @@ TRAINING_ROWS = (
     Row(
         name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.5)
     ),
-    Row(name="gpt", title="Own GPT, step", unit="s", measurement="own_model", goal=Ratio(1.2), limit=Ratio(3)),
+    Row(name="gpt", title="Custom GPT, step", unit="s", measurement="own_model", goal=Ratio(1.2), limit=Ratio(3)),
     Row(
         name="gpt-memory",
-        title="Own GPT, peak memory",
+        title="Custom GPT, peak memory",
         unit="GB",
         measurement="own_model",
         goal=Ratio(1),
@@ -85,7 +85,7 @@ TRAINING_ROWS = (
     ),
     Row(
         name="gpt-tensor",
-        title="Own GPT, tensor parallelism",
+        title="Custom GPT, tensor parallelism",
         unit="s",
         measurement="own_model",
         goal=Ratio(1),
@@ -93,7 +93,7 @@ TRAINING_ROWS = (
     ),
     Row(
         name="gpt-pipeline",
-        title="Own GPT, two pipeline stages",
+        title="Custom GPT, two pipeline stages",
         unit="s",
         measurement="own_model",
         goal=Ratio(1),
