@@ -40,6 +40,8 @@ LORA_LEARNING_RATE = 1e-3
 SCRATCH_LEARNING_RATE = 3e-4
 WSD_COOLDOWN = 0.2
 """A longer cooldown no longer lowers the loss (arXiv:2405.18392)."""
+KERNEL_VERSION = 1
+"""The version of Muster's CPU kernels that new jobs store. A version fixes the order of all operations."""
 MAX_SHORT_LENGTH = 768
 LOSS_CHUNK_SIZE = 2048
 MAX_WHOLE_LENGTH = 256
@@ -704,6 +706,23 @@ class Params:
             ),
         ),
     ] = MAX_SHORT_LENGTH
+    kernels: Annotated[
+        int,
+        Option(
+            "Training",
+            ("CPU kernels", "CPU 内核版本"),
+            (
+                f"version of Muster's kernels for fp32 on CPUs, {KERNEL_VERSION} by default; "
+                "0 selects MindSpore's operators, as in release 0.5.0",
+                f"在 CPU 上以 fp32 计算时所用 Muster 内核的版本，默认为 {KERNEL_VERSION}；"
+                "0 表示使用 MindSpore 的算子，与 0.5.0 版本相同",
+            ),
+            check=(lambda value: value <= KERNEL_VERSION, f"{KERNEL_VERSION}, or 0 for MindSpore's operators"),
+            is_fixed=True,
+            shows_default=False,
+        ),
+    ] = 0
+    """Submission stores the version for a new job. A spec without one keeps the results of release 0.5.0."""
     reward: Annotated[
         Sequence[str],
         Option(
@@ -887,6 +906,11 @@ class Params:
     def uses_lora(self) -> bool:
         """Whether the job trains an adapter, new or continued."""
         return bool(self.lora or self.adapter)
+
+    @property
+    def trains_only_adapters(self) -> bool:
+        """Whether the options train nothing but LoRA matrices. A continued adapter's files may add whole modules."""
+        return self.uses_lora and not self.lora_head and not self.add_tokens
 
     @property
     def is_pretraining(self) -> bool:
