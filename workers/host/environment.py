@@ -6,6 +6,7 @@ from workers.common.error_text import DEBUG_VARIABLE
 from workers.common.storage.retrying import CLIENT_VARIABLE
 from workers.common.wire.devices import (
     DEVICE_VARIABLE,
+    KERNEL_TARGET_VARIABLE,
     NO_ACCELERATORS,
     SIMULATION_VARIABLE,
     VISIBLE_VARIABLES,
@@ -44,6 +45,7 @@ ALLOWED = (
     LIMIT_VARIABLE,
     CONFORMANCE_VARIABLE,
     DEBUG_VARIABLE,
+    KERNEL_TARGET_VARIABLE,
     INSTALLATION,
 )
 """Variables inherited from the host. All others, including service secrets, are dropped."""

@@ -115,6 +115,7 @@ def test_a_rank_inherits_only_what_is_listed() -> None:
     assert made["CUDA_VISIBLE_DEVICES"] == ""
     assert made[MARK] == "j-h1"
     assert environment({"MUSTER_ROAD": "copied"}, {}, "j-h1")["MUSTER_ROAD"] == "copied"
+    assert environment({"MUSTER_KERNEL_TARGET": "avx2"}, {}, "j-h1")["MUSTER_KERNEL_TARGET"] == "avx2"
     assert not {"MUSTER_TOKEN", "AWS_SECRET", "RAY_AUTH_TOKEN"} & set(made)
 
 

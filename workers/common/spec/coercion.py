@@ -21,6 +21,7 @@ from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS, as_text
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import shorten
 from workers.common.spec.quantities import SIZE, to_bytes, to_float, to_int, to_seconds
+from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, KERNEL_TARGETS
 from workers.common.wire.forks import FIXED
 from workers.common.wire.protocol import SPEEDS
 
@@ -131,16 +132,26 @@ def check_variables(value: dict[str, str]) -> dict[str, str]:
             raise ValueError(Reason.of("variable_name_invalid", name=name))
         if name in FIXED and name.endswith("_NUM_THREADS"):
             raise ValueError(Reason.of("variable_threads", name=name))
-        if name == "MUSTER_RENDEZVOUS":
-            if text != "scheduler":
-                raise ValueError(Reason.of("variable_rendezvous", name=name, value=text))
-            continue
-        is_fixed = name in FIXED and name != "PYTHONPATH"
-        if is_fixed or name.startswith("MUSTER_"):
+        if name.startswith("MUSTER_"):
+            _check_own_variable(name, text)
+        if name in FIXED and name != "PYTHONPATH":
             raise ValueError(Reason.of("variable_reserved", name=name))
         if len(text) > MAX_VARIABLE_CHARACTERS:
             raise ValueError(Reason.of("variable_too_long", name=name, most=MAX_VARIABLE_CHARACTERS))
     return value
+
+
+def _check_own_variable(name: str, text: str) -> None:
+    """Raise ValueError unless a spec may give this value to a variable of Muster."""
+    if name == "MUSTER_RENDEZVOUS":
+        if text != "scheduler":
+            raise ValueError(Reason.of("variable_rendezvous", name=name, value=text))
+    elif name == KERNEL_TARGET_VARIABLE:
+        if text not in KERNEL_TARGETS:
+            targets = ", ".join(KERNEL_TARGETS)
+            raise ValueError(Reason.of("variable_kernel_target", name=name, value=text, targets=targets))
+    else:
+        raise ValueError(Reason.of("variable_reserved", name=name))
 
 
 def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterator[Reason]:

@@ -23,6 +23,9 @@ DEVICE_VARIABLE = "MUSTER_DEVICE"
 """The device kind in the environment of a rank that has an accelerator."""
 SIMULATION_VARIABLE = "MUSTER_SIMULATE_DEVICES"
 """If a node sets this to 1, its CPU stands in for its accelerators, with their process model and transfer mode."""
+KERNEL_TARGET_VARIABLE = "MUSTER_KERNEL_TARGET"
+"""A node or a spec may set this to one of KERNEL_TARGETS, which the CPU kernels then use instead of the fastest."""
+KERNEL_TARGETS = ("avx512", "avx2", "x86_64", "aarch64")
 WITHOUT_BF16 = re.compile(r"310|910(A|B|Pro[AB]|PremiumA)\b", re.IGNORECASE)
 """A 910B without a digit belongs to the first generation. A plain Ascend910 is the name of an A3 in `npu-smi`."""
 PEAK_FLOPS = {
