@@ -23,6 +23,15 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=cert 
  && python -m pip install --no-cache-dir --require-hashes -r deploy/bootstrap.txt \
  && python -P deploy/pip_config.py --system --no-cache --require-hashes --compile-bytecode deploy/runtime.txt
 
+# The compiler takes 380 MB, so it is removed in the layer that installs it.
+COPY deploy/compiler.txt deploy/
+COPY workers/kernels workers/kernels
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=cert \
+    if [ -f /run/secrets/cert ]; then export PIP_CERT=/run/secrets/cert; fi \
+ && python -m pip install --no-cache-dir --no-compile --require-hashes --target /tmp/compiler -r deploy/compiler.txt \
+ && PYTHONPATH=/tmp/compiler python -P workers/kernels/build.py \
+ && rm -r /tmp/compiler
+
 COPY api api
 COPY service service
 COPY workers workers

@@ -7,6 +7,7 @@ BIN := $(VENV)/bin
 RUNTIME_STAMP := $(VENV)/.runtime
 STAMP := $(VENV)/.installed
 SYNC := $(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --python $(BIN)/python
+BUILD_KERNELS := $(BIN)/python -P workers/kernels/build.py
 DOCS_VENV := .venv-docs
 TOOLS := .tools
 JS_TOOLS := $(TOOLS)/javascript
@@ -35,7 +36,8 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 24
 
-setup: runtime $(STAMP) ## install the runtime and development packages into .venv; PYTHON=python3.12 selects the Python
+# The development packages come first, because they include the kernels' compiler.
+setup: $(STAMP) runtime ## install the runtime and development packages into .venv; PYTHON=python3.12 selects the Python
 
 $(STAMP): deploy/requirements.txt $(RUNTIME_STAMP)
 	$(SYNC) $<
@@ -46,6 +48,15 @@ ifeq ($(origin PYTHON),command line)
 	@test "$$($(PYTHON) -V | cut -d. -f1,2)" = "$$($(BIN)/python -V | cut -d. -f1,2)" || \
 	  { echo "$(VENV) already has $$($(BIN)/python -V); run make clean to replace it"; exit 2; }
 endif
+	@$(BUILD_KERNELS) --check || $(MAKE) --no-print-directory kernels
+
+# The compiler takes 380 MB, so an environment without the development packages has it only during the build.
+kernels: $(RUNTIME_STAMP) ## compile the CPU kernels in workers/kernels if their sources have changed
+	@echo "Compiling the CPU kernels"
+	@folder=$$(mktemp -d -p $(VENV)) && trap 'rm -rf "$$folder"' EXIT && \
+	  { $(BIN)/python -c 'import ziglang' 2>/dev/null || $(BIN)/python -m pip install --quiet --disable-pip-version-check \
+	    --no-cache-dir --no-compile --require-hashes --target "$$folder" -r deploy/compiler.txt; } && \
+	  PYTHONPATH="$$folder" $(BUILD_KERNELS)
 
 # Syncing removes unlisted packages, so an environment with the development packages gets their lock file.
 $(RUNTIME_STAMP): deploy/runtime.txt deploy/bootstrap.txt
@@ -68,6 +79,7 @@ LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-emit-index-url --no
 lock: ## regenerate the lock files from deploy/*.in and deploy/tools/javascript/package.json
 	$(LOCK) deploy/requirements-dev.in -o deploy/requirements.txt
 	$(LOCK) deploy/requirements.in -c deploy/requirements.txt -o deploy/runtime.txt
+	$(LOCK) deploy/compiler.in -o deploy/compiler.txt
 	$(LOCK) deploy/docs.in -o deploy/docs.txt
 	npm install --prefix deploy/tools/javascript --package-lock-only --omit-lockfile-registry-resolved $(NPM_FLAGS)
 
@@ -180,7 +192,7 @@ bench: system cann ## run the scoreboard on an idle machine, and update docs/per
 fmt: setup ## format the code and fix lint errors
 	$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-clean: ## remove the environments, the documentation site and caches
-	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+clean: ## remove the environments, the compiled kernels, the documentation site and caches
+	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) workers/kernels/lib site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup runtime package lock docs demo demo-npu check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean
+.PHONY: help setup runtime kernels package lock docs demo demo-npu check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean

@@ -44,8 +44,8 @@ class Image:
         self.folder = folder
         lines = (ROOT / "Dockerfile").read_text()
         for source, target in re.findall(r"^COPY (?:--\S+ )?(\S+) (\S+)$", lines, re.MULTILINE):
-            if not target.startswith("/"):
-                shutil.copytree(ROOT / source, folder / target)
+            if (ROOT / source).is_dir():
+                shutil.copytree(ROOT / source, folder / target, dirs_exist_ok=True)
         (lock,) = re.findall(r"--compile-bytecode (\S+)$", lines, re.MULTILINE)
         subprocess.run([find_public_python(), "-m", "venv", "--without-pip", folder / "venv"], check=True)
         self.python = folder / "venv" / "bin" / "python"

@@ -83,6 +83,13 @@ def test_image_has_readable_compiled_code_and_no_build_secrets(buildah: Buildah)
     assert buildah.run_image(argv=["find", "/opt/muster/workers/rank", "-name", "fork_server.*.pyc"])
 
 
+def test_image_has_the_kernels_but_not_their_compiler(buildah: Buildah) -> None:
+    buildah.run_image(argv=["python", "-c", "from workers.kernels.library import load_library; load_library()"])
+    assert (
+        buildah.run_image("--user=root", argv=["find", "/", "-xdev", "-name", "zig", "-o", "-name", "ziglang*"]) == ""
+    )
+
+
 @pytest.mark.parametrize("isolation", ["auto", "off"])
 def test_compose_services_train_to_the_hash_of_a_local_run(buildah: Buildah, tmp_path: Path, isolation: str) -> None:
     with start_project(buildah, tmp_path, isolation) as (project, client):

@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+import tomllib
 from importlib.metadata import version
 
 import pytest
@@ -40,6 +41,13 @@ def test_the_helm_chart_has_the_versions_of_muster_and_ray() -> None:
     chart = yaml.safe_load((DEPLOY / "helm/muster/Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == VERSION
     assert f"rayVersion: {version('ray')}\n" in (DEPLOY / "helm/muster/templates/raycluster.yaml").read_text()
+
+
+def test_every_installation_method_uses_the_same_compiler() -> None:
+    pin = f"ziglang=={version('ziglang')}"
+    assert pin in tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
+    locks = ("compiler.txt", "requirements.txt", "runtime.txt")
+    assert [pin in (DEPLOY / name).read_text().split() for name in locks] == [True, True, False]
 
 
 def test_grafana_dashboard_and_data_source_are_provisioned() -> None:

@@ -93,6 +93,13 @@ def test_the_wheel_has_the_whole_fine_tuning_recipe(installed, tmp_path):
     assert (tmp_path / "grpo" / "rewards.py").is_file()
 
 
+def test_the_wheel_is_pure_python(installed):
+    (wheel,) = installed.parent.glob("*.whl")
+    (package,) = installed.glob("lib/*/site-packages/muster")
+    assert wheel.name.endswith("-py3-none-any.whl")
+    assert [path for path in package.rglob("*") if path.suffix in (".c", ".h", ".so")] == []
+
+
 def test_both_distributions_must_have_the_same_version(installed, tmp_path):
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     laptop = Laptop(installed, tmp_path)

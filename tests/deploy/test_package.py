@@ -24,6 +24,11 @@ with Client.of_home(__import__("pathlib").Path(sys.argv[2])) as client:
     print(client.jobs()[0]["result"]["weights_sha256"])
     assert client.finetune(f"{sys.argv[1]}/base", f"{sys.argv[1]}/chats.jsonl", dry_run=True)["preview"]["sample"]
 """
+LOADS_KERNELS = """
+from muster import bring
+build = bring("workers.kernels.build")
+print(all(map(build.is_current, build.TARGETS)), bring("workers.kernels.library").load_library()._name)
+"""
 
 
 def run(*argv: str | Path, **environment: str) -> str:
@@ -58,6 +63,14 @@ def test_the_package_has_every_example(installed):
 
     (package,) = installed.glob("venv/lib/*/site-packages/muster")
     assert list_files(package) == list_files(ROOT) != set()
+
+
+def test_the_wheel_has_the_kernels_of_every_target_and_loads_them(installed):
+    (package,) = installed.glob("venv/lib/*/site-packages/muster")
+    are_current, loaded = run(installed / "venv/bin/python", "-P", "-c", LOADS_KERNELS).strip().split(" ", 1)
+    assert (are_current, Path(loaded).parent) == ("True", package / "workers/kernels/lib")
+    (wheel,) = installed.glob("*.whl")
+    assert wheel.name.endswith("-py3-none-manylinux_2_28_x86_64.manylinux_2_28_aarch64.whl")
 
 
 def test_the_wheel_keeps_the_sdk_contract(installed, tmp_path):
