@@ -29,8 +29,9 @@ from workers.compute.operators import ascend, grouped
 from workers.compute.operators.fused import OperatorSelector, draw_tensors
 from workers.program import Context
 from workers.rank_hooks import RankHooks
-from workers.recipes.finetune.models import ascend_routing, read_config
-from workers.recipes.finetune.models.ascend_delta_rule import CHUNK_SIZE, BatchedDeltaRule
+from workers.recipes.finetune.models import read_config
+from workers.recipes.finetune.models.backends import ascend_routing, select_backend
+from workers.recipes.finetune.models.backends.ascend_delta_rule import CHUNK_SIZE, BatchedDeltaRule
 from workers.recipes.finetune.models.delta_net import create_delta_net
 from workers.recipes.finetune.models.experts import MixtureOfExperts, mark_tokens
 from workers.recipes.finetune.models.scope import Scope
@@ -73,7 +74,7 @@ def create_layer(kind, compute, params):
     )
     params = read_params({"data": "unused.jsonl", "model": "unused"} | params)
     config = read_config(json.loads((FIXTURES / "qwen3_5_moe" / "config.json").read_bytes()), params)[1]
-    scope = Scope(Context(0, {}, Path(), hooks), config, params)
+    scope = Scope(select_backend(Context(0, {}, Path(), hooks), params), config, params)
     layer = MixtureOfExperts(scope, config.experts) if kind == "experts" else create_delta_net(scope, config.delta_net)
     layer.update_parameters_name("layer.")
     rng = np.random.default_rng(0)

@@ -48,6 +48,7 @@ class LanguageModel:
 
     def __init__(self, files: ModelFiles) -> None:
         # The recipe selects its operators by the device when it is imported.
+        from workers.recipes.finetune.models.backends.plain import PlainBackend
         from workers.recipes.finetune.models.decoding.host import HostCache, create_forms
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
@@ -70,8 +71,9 @@ class LanguageModel:
             make_grouped_linear=GroupedWeights,
             request_half_storage=lambda parameters: None,  # upcasting them for each token would be slow
         )
+        backend = PlainBackend(Context(0, {}, Path(), hooks))
         with defer_initialization():
-            model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
+            model = create_model(family, Scope(backend, config, params, stored))
             network = model.create_network([self.context])
         load_weights(network, model.head, files.weights, adapter)
         [self._head] = (item.asnumpy() for item in model.head)

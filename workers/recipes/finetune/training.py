@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
+from .models.backend import Backend
+from .models.backends import select_backend
 from .models.config import PREDICTION_LAYERS, select_prediction_weight
-from .models.decoding import ascend, host
 from .models.family import Family
 from .models.flops import count_flops_per_token
 from .models.load_balancing import add_load_balancing
-from .models.long_context import reduce_activations
-from .models.operators import IS_CPU
 from .models.prediction import PredictionLoss
 from .models.scope import Scope
 from .objectives import select_objective
@@ -51,11 +50,15 @@ def build(ctx: "Context") -> Any:
     base = fetch_base(ctx, params)
     if params.adapter and ctx.params.get("lora_dropout") is None:
         params = replace(params, lora_dropout=base.extension.dropout)
-    setup = prepare_finetuning(ctx, params, base, objective) if objective else prepare_pretraining(ctx, params, base)
+    backend = select_backend(ctx, params)
+    if objective:
+        setup = prepare_finetuning(backend, params, base, objective)
+    else:
+        setup = prepare_pretraining(backend, params, base)
     config = setup.root.config
-    reduce_activations(ctx, setup.training["network"])
+    backend.reduce_activations(setup.training["network"])
     return ctx.Program(
-        **add_load_balancing(ctx, config.experts, params, setup.training),
+        **add_load_balancing(backend, config.experts, params, setup.training),
         optimizer=partial(create_optimizer, ctx, params),
         clip_norm=params.clip_norm or None,
         weights=base.folder if params.is_pretrained else None,
@@ -80,8 +83,9 @@ def read_base_config(base: Any) -> dict[str, Any]:
     return json.loads((base.folder / "config.json").read_bytes()) if base else {}
 
 
-def prepare_finetuning(ctx: "Context", params: Params, base: Any, objective: Objective) -> Setup:
+def prepare_finetuning(backend: Backend, params: Params, base: Any, objective: Objective) -> Setup:
     """Read the text, and create the model."""
+    ctx = backend.ctx
     given = read_base_config(base)
     family, config = read_config(given, params)
     options = objective.select_text_options(config.vocab_size, ctx.batch)
@@ -89,10 +93,10 @@ def prepare_finetuning(ctx: "Context", params: Params, base: Any, objective: Obj
     data = ctx.text_dataset(params.data, folder, validation_files=params.validation_data or (), **options)
     if params.is_on_policy:
         require_context(params, config.values, data.counts.length)
-    root = Scope(ctx, config, params, base.list_tensors() if base else (), getattr(base, "extension", None))
+    root = Scope(backend, config, params, base.list_tensors() if base else (), getattr(base, "extension", None))
     model = create_model(family, root)
     if params.teacher:
-        teacher, stop_tokens = create_teacher(ctx, params, base)
+        teacher, stop_tokens = create_teacher(backend, params, base)
         model = replace(model, teacher=teacher)
         # The student learns to end a completion as the teacher does.
         data = replace(data, stop_tokens=tuple(sorted({*data.stop_tokens, *stop_tokens})))
@@ -103,20 +107,21 @@ def prepare_finetuning(ctx: "Context", params: Params, base: Any, objective: Obj
     return Setup(root, training, export | {"base": base, "config": expand_overrides(given, params)})
 
 
-def create_teacher(ctx: "Context", params: Params, base: Any) -> tuple[Model, Collection[int]]:
+def create_teacher(backend: Backend, params: Params, base: Any) -> tuple[Model, Collection[int]]:
     """Return the teacher and its stop tokens."""
     changes = {"has_config": bool(params.config), "has_template": bool(params.template)}
-    teacher = ctx._load_teacher(str(params.teacher), params.teacher_revision, base.folder, **changes)
+    teacher = backend.ctx._load_teacher(str(params.teacher), params.teacher_revision, base.folder, **changes)
     files = teacher.model
     family, config = read_teacher_config(read_base_config(files), params)
     config = replace(config, tie_word_embeddings=teacher.is_tied)
     extension = getattr(files, "extension", None)
-    root = Scope(ctx, config, derive_teacher_params(params, bool(extension)), files.list_tensors(), extension)
+    root = Scope(backend, config, derive_teacher_params(params, bool(extension)), files.list_tensors(), extension)
     return create_model(family, root.as_teacher(files.folder)), teacher.stop_tokens
 
 
-def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:
+def prepare_pretraining(backend: Backend, params: Params, base: Any) -> Setup:
     """Open the sources, and create a model whose vocabulary holds their tokens."""
+    ctx = backend.ctx
     given = read_base_config(base)
     vocab_size = pretraining.read_vocab_size(given, params)
     tokenizer = ctx.pretrained(params.tokenizer, weights=False) if params.tokenizer else base
@@ -125,18 +130,18 @@ def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:
     pretraining.require_tokenizer(params, tokenizer, vocabulary)
     if params.is_pretrained:
         family, config = read_config(given, params)
-        root = Scope(ctx, config, params, base.list_tensors(), getattr(base, "extension", None))
+        root = Scope(backend, config, params, base.list_tensors(), getattr(base, "extension", None))
         require_prediction_weights(root)
         export = {"base": base, "config": expand_overrides(given, params), "stop_tokens": vocabulary.end_tokens}
     else:
         family, config, values = pretraining.describe_new_model(given, params, vocabulary)
-        root = Scope(ctx, config, params)
+        root = Scope(backend, config, params)
         export = {"base": None, "config": values, "tokenizer": vocabulary.folder}
     if vocab_size is None:  # a source without a manifest had no limit for its tokens
         sources = pretraining.open_sources(ctx, params, config.vocab_size)
     training = pretraining.create_training(ctx, params, sources, create_model(family, root))
     if config.prediction_layers:
-        training["loss"] = PredictionLoss(ctx, training["loss"], select_prediction_weight(params))
+        training["loss"] = PredictionLoss(backend, training["loss"], select_prediction_weight(params))
     return Setup(root, training | {"flops_per_token": count_flops_per_token(config, params)}, export)
 
 
@@ -172,15 +177,5 @@ def create_model(family: Family, root: Scope) -> Model:
     table = root.create_table(f"{root.trunk}.embed_tokens")
     head = table if root.config.tie_word_embeddings else root.create_table("lm_head")
     create_network = partial(family.create_network, root, table)
-    return Model(
-        create_network, head, lambda: create_model(family, root.as_reference()), partial(select_decoding, root)
-    )
-
-
-def select_decoding(root: Scope) -> tuple[Any, Any]:
-    """Return the function that creates the device's forms, and its cache class."""
-    if root.is_ascend:
-        operators = root.ctx._select_decoding(root.config.head_dim, root.config.attention_scale)
-        return ascend.create_forms, partial(ascend.AscendCache, operators)
-    require(IS_CPU, "params.objective", root.params.objective, "one without rollouts, which need CPUs or Ascend NPUs")
-    return host.create_forms, host.HostCache
+    select_decoding = partial(root.backend.select_decoding, root.config, root.params)
+    return Model(create_network, head, lambda: create_model(family, root.as_reference()), select_decoding)

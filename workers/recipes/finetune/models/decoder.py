@@ -3,17 +3,15 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from mindspore import Parameter, Tensor, mint, nn, ops
+from mindspore import Parameter, Tensor, nn, ops
 
 from ..settings import is_long_context
-from . import ascend, ascend_routing
 from .delta_net import create_delta_net
-from .experts import MixtureOfExperts, mark_tokens
+from .experts import MixtureOfExperts
 from .latent_attention import LatentAttention
-from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables, get_length
+from .layers import Attention, HeadNorm, RotaryTables, get_length
 from .linear import Shared
-from .operators import SwapAxes, create_mask
-from .rope_tables import create_rotary_tables
+from .operators import create_mask
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp, initialize_norm
 
 
@@ -23,8 +21,9 @@ class Decoder(nn.Cell):  # type: ignore[misc]
     def __init__(self, root: Scope, table: Sequence[Parameter], lengths: Sequence[int]) -> None:
         super().__init__()
         config = root.config
+        backend = root.backend
         ropes = {window: config.sliding_rope if window else config.rope for window in config.windows}
-        tables = {window: {n: create_tables(root, rope, n) for n in lengths} for window, rope in ropes.items()}
+        tables = {window: create_tables(root, rope, lengths) for window, rope in ropes.items()}
         self.has_padding = not root.params.is_pretraining
         """Whether `pad_token_id` and documents of one token are padding. Pretraining trains on both."""
         self.embed_tokens = root.ctx.VocabEmbedding(table, config.pad_token_id if self.has_padding else None)
@@ -35,8 +34,10 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         self.norm = root.create_norm(f"{root.trunk}.norm")
         self.is_blockwise = is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
-        self.is_ascend = root.is_ascend
-        if self.is_ascend:  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
+        self.find_documents = backend.find_documents
+        self.flag_positions = backend.mark_tokens
+        self.ones_like = backend.library.ones_like
+        if backend.is_eager:
             for layer in (*self.layers, self.norm):
                 root.ctx.eager(layer)
 
@@ -46,11 +47,8 @@ class Decoder(nn.Cell):  # type: ignore[misc]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
         """Each layer with experts appends its load to `loads`."""
-        return self.run_trunk(ids, positions, self.find_documents(positions), loads)
-
-    def find_documents(self, positions: Tensor) -> ascend.Documents | None:
-        """Return the documents on Ascend. This waits for the device, so call it before that has work."""
-        return ascend.find_documents(positions, self.has_padding) if self.is_ascend else None
+        # Finding the documents may wait for the device, so it comes before the device has work.
+        return self.run_trunk(ids, positions, self.find_documents(positions, self.has_padding), loads)
 
     def run_trunk(self, ids: Tensor, positions: Tensor, documents: Any, loads: list[Tensor] | None) -> Tensor:
         """Run the embedding, the layers and the final norm."""
@@ -74,9 +72,7 @@ class Decoder(nn.Cell):  # type: ignore[misc]
 
     def mark_tokens(self, positions: Tensor) -> Tensor:
         """Return the flags of the tokens that count for the experts' load."""
-        if not self.has_padding:
-            positions = mint.ones_like(positions) if self.is_ascend else ops.ones_like(positions)
-        return ascend_routing.mark_tokens(positions) if self.is_ascend else mark_tokens(positions)
+        return self.flag_positions(positions if self.has_padding else self.ones_like(positions))
 
     def create_masks(self, positions: Tensor) -> dict[int | None, Any]:
         """Return the last argument of the attention for each window."""
@@ -84,11 +80,9 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         return masks if self.is_blockwise else {window: create_mask(each) for window, each in masks.items()}
 
 
-def create_tables(root: Scope, rope: Mapping[str, Any], length: int) -> list[Tensor]:
-    """Return the tables of RoPE for one length."""
-    config = root.config
-    tables = create_rotary_tables(rope, config.rotary_dim, length, config.head_dim, config.interleaves_rope)
-    return ascend.convert_tables(root.ctx, config, tables) if root.is_ascend else tables
+def create_tables(root: Scope, rope: Mapping[str, Any], lengths: Sequence[int]) -> RotaryTables:
+    """Return the tables of RoPE for each length."""
+    return {length: root.backend.create_rotary_tables(root.config, rope, length) for length in lengths}
 
 
 def limit_context(positions: Tensor, window: int | None) -> Tensor:
@@ -158,7 +152,8 @@ def create_layer(root: Scope, index: int, window: int | None, rotary_tables: Rot
         attention = create_delta_net(scope.enter("linear_attn"), config.delta_net)
     elif config.latent:
         operators = [
-            create_head_operators(scope, rotary_tables, window) for _ in scope.split(config.num_attention_heads)
+            scope.backend.create_head_operators(config, scope.params, rotary_tables, window)
+            for _ in scope.split(config.num_attention_heads)
         ]
         attention = LatentAttention(scope.enter("self_attn"), config.latent, operators)
     else:
@@ -188,24 +183,9 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables, window: int | No
     partitions = [
         attention_class(
             each,
-            [HeadNorm(config, index, scope.select_norm()) for index in norms],
-            *create_head_operators(scope, rotary_tables, window),
+            [HeadNorm(config, index, scope.backend.select_norm()) for index in norms],
+            *scope.backend.create_head_operators(config, scope.params, rotary_tables, window),
         )
         for each in projections
     ]
     return TensorParallel(scope, partitions)
-
-
-def create_head_operators(scope: Scope, rotary_tables: RotaryTables, window: int | None) -> tuple[Any, Any, Any]:
-    """Return RoPE for the queries and for the keys, the attention, and the exchanges of axes before and after it."""
-    ctx = scope.ctx
-    config = scope.config
-    if scope.is_ascend:
-        rotary = ascend.FusedRotary(ctx, config.head_dim, rotary_tables)
-        if config.interleaves_rope:
-            rotary.rotate = ascend.separate_pairs(ctx, config, rotary.rotate)
-        attend = ascend.DocumentAttention(ctx, config, window, max(rotary_tables))
-        return (rotary, rotary), attend, (ascend.keep_axes, ascend.keep_axes)
-    create_attend = ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
-    rotaries = [RotaryHeads(config.head_dim, rotary_tables) for _ in "qk"]
-    return rotaries, create_attend(scale=config.attention_scale), (SwapAxes(), SwapAxes())

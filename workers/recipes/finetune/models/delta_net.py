@@ -4,14 +4,12 @@ For each token, S ← α S + β kᵀ (v - α k S), and the output is q S. Packed
 """
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, float32, mint, nn, ops
+from mindspore import Parameter, Tensor, float32, nn, ops
 from mindspore.common.initializer import Normal, initializer
 
-from .ascend_delta_rule import BatchedDeltaRule, ShiftedConvolution
 from .config import DeltaNetConfig
 from .linear import Linear, Shared
 from .operators import SwapAxes, SwiGLU, bmm, bmm_transposed, broadcast, cast, tile
@@ -199,61 +197,6 @@ class GatedOutput(nn.Cell):  # type: ignore[misc]
         return self.out_proj(self.glu(gate, cast(heads.reshape(gate.shape), gate.dtype)), shared)
 
 
-class AscendDeltaNet(GatedDeltaNet):
-    """Computes the same from the weights of the same cells, with fewer kernels. Heads are not transposed."""
-
-    def __init__(self, scope: Scope, features: Sequence[Features], gates: Gates, output: GatedOutput) -> None:
-        super().__init__(features, gates, BatchedDeltaRule(features[1].size), output)
-        self.convolve = ShiftedConvolution(features[0].kernel.requires_grad)
-        self.normalize = scope.select_norm()
-        self.glu = scope.create_gate("silu")
-
-    def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
-        heads = self.rule(*self.compute_features(x, positions, shared), *self.compute_gates(x, positions, shared))
-        return self.project_heads(x, heads, shared)
-
-    def project_heads(self, x: Tensor, heads: Tensor, shared: Shared) -> Tensor:
-        """Compute `GatedOutput`."""
-        gate = self.output.z_proj(x, shared)
-        heads = self.normalize(heads.reshape(-1, heads.shape[3]), shared[self.output.index], self.output.eps)
-        return self.output.out_proj(self.glu(gate, cast(heads.reshape(gate.shape), gate.dtype)), shared)
-
-    def compute_features(self, x: Tensor, positions: Tensor, shared: Shared) -> list[Tensor]:
-        """Return the queries, keys and values, which share one convolution."""
-        features = self.queries, self.keys, self.values
-        projected = cast(mint.cat([each.projection(x, shared) for each in features], 1), float32)
-        convolved = mint.nn.functional.silu(self.convolve(projected, self.join_kernels(), positions))
-        parts = mint.split(convolved, [len(each.kernel) for each in features], 1)
-        heads = [part.reshape((*positions.shape, -1, each.size)) for each, part in zip(features, parts, strict=True)]
-        return [*map(self.scale_heads, heads, [each.norm for each in features])]
-
-    def join_kernels(self) -> Tensor:
-        """Return the weights of the convolution, with a row for each tap."""
-        kernels = [each.kernel for each in (self.queries, self.keys, self.values)]
-        return mint.cat(kernels).squeeze(1).transpose(0, 1).contiguous()
-
-    def create_gains(self, size: int, norm: float) -> Tensor:
-        """Return the weight with which RMSNorm gives an L2 norm."""
-        return mint.full((size,), norm / size**0.5, dtype=float32)
-
-    def scale_heads(self, heads: Tensor, norm: float) -> Tensor:
-        """Scale each head to an L2 norm, unless that is 0."""
-        if not norm:
-            return heads
-        size = heads.shape[3]
-        return self.normalize(heads, self.create_gains(size, norm), L2_EPS / size)
-
-    def compute_gates(self, x: Tensor, positions: Tensor, shared: Shared) -> list[Tensor]:
-        """Return log α and β."""
-        gates = self.gates
-        steps = mint.nn.functional.softplus(cast(gates.a_proj(x, shared), float32) + gates.dt_bias)
-        log_alpha = -mint.exp(gates.a_log) * steps
-        # The gradient of `clamp` would upload its bound.
-        log_alpha = log_alpha.masked_fill(mint.logical_or(positions.reshape(-1, 1) == 0, log_alpha < RESET), RESET)
-        beta = mint.sigmoid(cast(gates.b_proj(x, shared), float32))
-        return [each.reshape((*positions.shape, -1, 1)) for each in (log_alpha, beta)]
-
-
 def create_delta_net(scope: Scope, config: DeltaNetConfig) -> TensorParallel:
     """Return the layer, partitioned by key heads."""
     key_heads = scope.split(config.num_key_heads)
@@ -265,10 +208,7 @@ def create_delta_net(scope: Scope, config: DeltaNetConfig) -> TensorParallel:
     out_proj = scope.create_linear("out_proj", widths, ROW_PARALLEL)
     norm = scope.share("norm.weight", initializer("ones", config.value_head_dim))
     outputs = [GatedOutput(*each, norm, scope.config.rms_norm_eps) for each in zip(z_proj, out_proj, strict=True)]
-    if scope.is_ascend:
-        return TensorParallel(scope, list(map(partial(AscendDeltaNet, scope), features, gates, outputs)))
-    rules = [scope.ctx.eager(DeltaRule()) for _ in heads]
-    return TensorParallel(scope, list(map(GatedDeltaNet, features, gates, rules, outputs)))
+    return TensorParallel(scope, list(map(scope.backend.create_delta_net, features, gates, outputs)))
 
 
 def create_features(scope: Scope, config: DeltaNetConfig, keys: Any, values: Any) -> list[list[Features]]:

@@ -1,20 +1,19 @@
 """A mixture of experts with dropless top-k routing.
 
 Each partition of a `ctx.Sum` holds some experts and gets all tokens, so expert parallelism needs no all-to-all.
-An expert computes only the tokens of one micro-batch that chose it, which no layout changes. CPUs route on the
-host, and Ascend on the device (ascend_routing.py).
+An expert computes only the tokens of one micro-batch that chose it, which no layout changes. The operators here
+route on the host.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial, reduce
+from functools import reduce
 from itertools import accumulate, pairwise, starmap
 from operator import add
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, float32, from_numpy, mint, nn, ops
+from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
 
-from . import ascend_routing
 from .config import ExpertsConfig
 from .linear import Linear
 from .operators import broadcast, cast, softmax
@@ -35,9 +34,8 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
         weights = create_expert_weights(inner, config.count, config.width)
         spans = starmap(range, pairwise(accumulate(scope.split(config.count).tolist(), initial=0)))
         self.router = scope.ctx.eager(router)
-        self.measure_load = ascend_routing.measure_load if scope.is_ascend else measure_load
-        partition_class = AscendPartition if scope.is_ascend else ExpertPartition
-        partitions = [scope.ctx.eager(partition_class(inner, weights, span)) for span in spans]
+        self.measure_load = scope.backend.measure_load
+        partitions = [scope.ctx.eager(create_partition(inner, weights, span)) for span in spans]
         self.experts = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
         self.shared_expert = create_shared_expert(scope, config) if config.shared_width else None
 
@@ -50,12 +48,11 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
 
 
 def create_router(scope: Scope, config: ExpertsConfig) -> nn.Cell:
-    """Return the router for the device."""
+    """Return the router with sigmoid or softmax scores."""
     if config.routing:
         return SigmoidRouter(scope.enter("gate"), config, config.routing)
     [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
-    select = ascend_routing.TopChoices(config.top_k) if scope.is_ascend else partial(select_top, config.top_k)
-    return Router(gate, select, config.normalizes)
+    return Router(gate, scope.backend.create_selector(config), config.normalizes)
 
 
 class Router(nn.Cell):  # type: ignore[misc]
@@ -98,15 +95,23 @@ def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Te
     return ops.stack((from_numpy(fractions.astype(np.float32)), scale_rows(probabilities, from_numpy(shares)).sum(0)))
 
 
+def create_partition(scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> nn.Cell:
+    """Return the experts in `span`, given the weights of all experts."""
+    backend = scope.backend
+    projections = [ExpertLinear(scope, name, weights[name], span) for name in AXES]
+    glu = backend.create_gate(scope.config.activation)
+    return backend.create_expert_partition(projections, glu, span, len(weights["down_proj"]))
+
+
 class ExpertPartition(nn.Cell):  # type: ignore[misc]
     """Returns the terms of the weighted sum that the experts in `span` contribute. Each is a gated MLP."""
 
-    def __init__(self, scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> None:
+    def __init__(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range) -> None:
         super().__init__()
-        self.gate_proj, self.up_proj, self.down_proj = (ExpertLinear(scope, name, weights[name], span) for name in AXES)
+        self.gate_proj, self.up_proj, self.down_proj = projections
         self.first = span.start
         self.count = len(span)
-        self.glu = scope.create_gate(scope.config.activation)
+        self.glu = glu
         self.move = MoveRows()
 
     def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
@@ -118,25 +123,6 @@ class ExpertPartition(nn.Cell):  # type: ignore[misc]
         # The hidden units are weighted, because they are fewer than the outputs.
         hidden = scale_rows(self.glu(self.gate_proj(x, sizes), self.up_proj(x, sizes)), weights)
         return self.move(self.down_proj(hidden, sizes), by_token, tokens)
-
-
-class AscendPartition(ExpertPartition):
-    """Has a row for every choice. Those of other partitions' experts come last, and give zeros."""
-
-    def __init__(self, scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> None:
-        super().__init__(scope, weights, span)
-        self.has_all = len(span) == len(weights["down_proj"])
-        self.move = ascend_routing.MoveRows(scope.ctx.compute_dtype)
-
-    def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
-        sizes, sources, rows = ascend_routing.sort_choices(choices, self.first, self.count)
-        groups = sizes, self.has_all
-        tokens = mint.div(sources, choices.shape[1], rounding_mode="floor")  # `//` would upload the number
-        by_token = rows.reshape(choices.shape)
-        x = self.move(x, tokens, by_token)
-        hidden = self.glu(self.gate_proj(x, *groups), self.up_proj(x, *groups))
-        hidden = hidden * self.move(cast(weights.reshape(-1, 1), hidden.dtype), sources, rows)
-        return self.move(self.down_proj(hidden, *groups), by_token, tokens)
 
 
 def sort_choices(choices: Any, count: int) -> tuple[list[int], Any, Any]:
@@ -191,18 +177,18 @@ class ExpertLinear(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, scope: Scope, name: str, weights: Sequence[Parameter], span: range) -> None:
         super().__init__()
-        self.base = scope.ctx.GroupedLinear([weights[at] for at in span])
+        self.base = scope.backend.create_grouped_linear([weights[at] for at in span])
         first = f"{span.start}.{name}"
         self.scale = scope.find_scale(first) if scope.find_rank(first) else 0
         if self.scale:
             initial = (scope.initialize_lora(f"{at}.{name}", *weights[at].shape) for at in span)
             factors = [scope.create_weight(key, [values])[0] for each in initial for key, values in each.items()]
-            self.lora_a = scope.ctx.GroupedLinear(factors[::2])
-            self.lora_b = scope.ctx.GroupedLinear(factors[1::2])
+            self.lora_a = scope.backend.create_grouped_linear(factors[::2])
+            self.lora_b = scope.backend.create_grouped_linear(factors[1::2])
             self.dropout = nn.Dropout(p=scope.dropout) if scope.dropout else None
 
     def construct(self, x: Tensor, *groups: Any) -> Tensor:
-        """`groups` are the further arguments of `ctx.GroupedLinear`."""
+        """`groups` are the further arguments of the backend's grouped linear cell."""
         y = self.base(x, *groups)
         if self.scale:
             reduced = self.lora_a(x if self.dropout is None else self.dropout(x), *groups)

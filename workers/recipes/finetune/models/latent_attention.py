@@ -7,8 +7,9 @@ all heads. Here they are expanded into ordinary heads of one size, so that every
 from collections.abc import Sequence
 from typing import Any
 
-from mindspore import Tensor, mint, nn, ops
+from mindspore import Tensor, nn
 
+from .backend import HeadOperators
 from .config import LatentConfig
 from .layers import get_length
 from .linear import Linear, Shared
@@ -21,10 +22,10 @@ NORM_EPS = 1e-6
 class LatentAttention(nn.Cell):  # type: ignore[misc]
     """Computes the latent vectors on every rank, and the heads in partitions.
 
-    `operators` has a result of `create_head_operators` for each partition.
+    `operators` has a result of `Backend.create_head_operators` for each partition.
     """
 
-    def __init__(self, scope: Scope, config: LatentConfig, operators: Sequence[Any]) -> None:
+    def __init__(self, scope: Scope, config: LatentConfig, operators: Sequence[HeadOperators]) -> None:
         super().__init__()
         self.has_query_latent = config.query_rank is not None
         if config.query_rank is not None:
@@ -33,9 +34,9 @@ class LatentAttention(nn.Cell):  # type: ignore[misc]
         self.widths = config.key_value_rank, config.rotary_dim
         self.kv_a_proj = create_replicated_linear(scope, "kv_a_proj_with_mqa", sum(self.widths))
         self.kv_a_layernorm = scope.create_norm("kv_a_layernorm", True, width=config.key_value_rank, eps=NORM_EPS)
-        self.split = mint.split if scope.is_ascend else ops.split
+        self.split = scope.backend.library.split
         partitions = [
-            LatentHeads(projections, HeadExpansion(config, scope.is_ascend), *each)
+            LatentHeads(projections, HeadExpansion(config, scope.backend.library), *each)
             for projections, each in zip(create_projections(scope, config), operators, strict=True)
         ]
         self.heads = TensorParallel(scope, partitions)
@@ -60,13 +61,12 @@ def create_projections(scope: Scope, config: LatentConfig) -> list[tuple[Linear,
 class HeadExpansion(nn.Cell):  # type: ignore[misc]
     """Returns queries, keys and values whose heads begin with the rotated part, and are padded with zeros."""
 
-    def __init__(self, config: LatentConfig, is_ascend: bool) -> None:
+    def __init__(self, config: LatentConfig, library: Any) -> None:
         super().__init__()
         self.query_widths = config.plain_dim, config.rotary_dim
         self.key_value_widths = config.plain_dim, config.value_dim
         self.key_padding = config.head_dim - config.key_dim
         self.value_padding = config.head_dim - config.value_dim
-        library = mint if is_ascend else ops  # CANN would compile the kernels of `ops` for their shapes
         self.split = library.split
         self.cat = library.cat
         self.tile = library.tile

@@ -1,7 +1,7 @@
 """The layers of a transformer decoder: RMSNorm, grouped-query attention with RoPE, and a gated MLP.
 
 Hidden states have the shape (tokens, width), and heads (samples, heads, length, head size). `shared` has the weights
-that all tensor-parallel partitions use. What depends on the device is in operators.py and ascend.py.
+that all tensor-parallel partitions use. A `Backend` selects the operators that depend on the device.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +16,7 @@ from .operators import GeGLU, Rotary, Softmax, SwapAxes, SwiGLU, add_mask, bmm, 
 Normalize = Callable[[Tensor, Tensor, float], Tensor]
 """`rms_norm`, or a fused kernel that replaces it."""
 RotaryTables = Mapping[int, Sequence[Tensor]]
-"""The result of `create_rotary_tables` for each padded length."""
+"""The result of `Backend.create_rotary_tables` for each padded length."""
 GATES: Mapping[str, type[nn.Cell]] = {"silu": SwiGLU, "gelu_pytorch_tanh": GeGLU}
 """The gated linear units, by transformers' name of their activation."""
 
@@ -81,7 +81,7 @@ class DotProductAttention(nn.Cell):  # type: ignore[misc]
 
 
 def get_length(mask: Any) -> int:
-    """Return the samples' length from a mask, from positions, or from the documents of ascend.py."""
+    """Return the samples' length from a mask, from positions, or from the result of `Backend.find_documents`."""
     return mask[0] if isinstance(mask, tuple) else mask.shape[1]  # type: ignore[no-any-return]
 
 

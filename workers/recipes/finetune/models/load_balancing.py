@@ -6,10 +6,10 @@ layer, as Megatron-LM does, because layers that collapse onto different experts 
 
 from typing import TYPE_CHECKING, Any
 
-from mindspore import Tensor, mint, nn, ops
+from mindspore import Tensor, nn, ops
 
 from ..settings import Params
-from .ascend import has_ascend_operators
+from .backend import Backend
 from .config import ExpertsConfig
 from .sigmoid_routing import list_bias_updates
 
@@ -18,19 +18,18 @@ if TYPE_CHECKING:
 
 
 def add_load_balancing(
-    ctx: "Context", config: ExpertsConfig | None, params: Params, training: dict[str, Any]
+    backend: Backend, config: ExpertsConfig | None, params: Params, training: dict[str, Any]
 ) -> dict[str, Any]:
     """Return an objective's arguments of `ctx.Program`, extended if the model has experts. Evaluation is unchanged."""
     if not (config and config.layers):
         return training
-    # On Ascend, CANN would compile the kernels of `ops` for their shapes.
-    stack, unbind = (mint.stack, mint.unbind) if has_ascend_operators(ctx) else (ops.stack, ops.unbind)
+    ctx = backend.ctx
     if params.is_pretraining:
-        penalty = LayerPenalty(ctx, config, params.length, unbind)
+        penalty = LayerPenalty(ctx, config, params.length, backend.library.unbind)
     else:
-        penalty = PooledPenalty(ctx, config.loss_weight, unbind)
+        penalty = PooledPenalty(ctx, config.loss_weight, backend.library.unbind)
     loss = BalancedLoss(training["loss"], ctx.eager(penalty))
-    network = LoadCollector(training["network"], stack)
+    network = LoadCollector(training["network"], backend.library.stack)
     return training | {"network": network, "loss": loss, "buffers": list_bias_updates(network)}
 
 

@@ -29,7 +29,7 @@ CHUNK_ELEMENTS = 1 << 19 if IS_CPU else 1 << 26
 def reduce_activations(ctx: "Context", network: nn.Cell) -> None:
     """Give blockwise decoders these forms, and keep them uncompiled: a graph holds the operands of its last run."""
     for _, decoder in list(network.cells_and_names()):
-        if isinstance(decoder, Decoder) and decoder.is_blockwise and not decoder.is_ascend:
+        if isinstance(decoder, Decoder) and decoder.is_blockwise:
             for layer in decoder.list_blocks():
                 replace_operators(layer)
                 if has_host_memory() and ctx.compute_dtype == float32:

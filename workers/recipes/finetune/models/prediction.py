@@ -7,9 +7,9 @@ after that. As in Megatron-LM and transformers, the embedding comes first, and t
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from mindspore import Parameter, Tensor, mint, nn, ops
+from mindspore import Parameter, Tensor, nn, ops
 
-from . import ascend
+from .backend import Backend
 from .decoder import Decoder, create_layer, create_tables
 from .operators import cast
 from .scope import Scope, create_replicated_linear
@@ -29,14 +29,14 @@ class PredictingDecoder(Decoder):
     def __init__(self, root: Scope, table: Sequence[Parameter], lengths: Sequence[int]) -> None:
         super().__init__(root, table, lengths)
         config = root.config
-        tables = {length: create_tables(root, config.rope, length) for length in lengths}
+        tables = create_tables(root, config.rope, lengths)
         indexes = range(config.num_hidden_layers, config.num_hidden_layers + config.prediction_layers)
         scopes = [root.enter(f"{root.trunk}.layers.{index}") for index in indexes]
         self.prediction_inputs = nn.CellList([PredictionInput(scope) for scope in scopes])
         self.prediction_layers = nn.CellList([create_layer(root, index, None, tables) for index in indexes])
         self.prediction_norms = nn.CellList([scope.create_norm("shared_head.norm") for scope in scopes])
-        self.cat = mint.cat if root.is_ascend else ops.cat
-        if root.is_ascend:
+        self.cat = root.backend.library.cat
+        if root.backend.is_eager:
             for block in self.list_blocks():
                 root.ctx.eager(block)
 
@@ -45,7 +45,7 @@ class PredictingDecoder(Decoder):
         return [*super().list_blocks(), *self.prediction_inputs, *self.prediction_layers, *self.prediction_norms]
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Any:
-        documents = self.find_documents(positions)
+        documents = self.find_documents(positions, self.has_padding)
         hidden = [self.run_trunk(ids, positions, documents, loads)]
         mask = documents or self.create_masks(positions)[None]
         is_token = None if loads is None else self.mark_tokens(positions)
@@ -72,7 +72,7 @@ class PredictionInput(nn.Cell):  # type: ignore[misc]
         self.enorm = scope.create_norm("enorm", feeds_matmuls=True)
         self.hnorm = scope.create_norm("hnorm", feeds_matmuls=True)
         self.eh_proj = create_replicated_linear(scope, "eh_proj", hidden, 2 * hidden)
-        self.cat = mint.cat if scope.is_ascend else ops.cat
+        self.cat = scope.backend.library.cat
 
     def construct(self, embeddings: Tensor, hidden: Tensor) -> Tensor:
         # The residual stream keeps the type of the embeddings.
@@ -85,11 +85,11 @@ class PredictionLoss(nn.Cell):  # type: ignore[misc]
     As in the paper, each layer's sum is divided by the number of all labels, so micro-batches do not affect it.
     """
 
-    def __init__(self, ctx: "Context", loss: nn.Cell, weight: float) -> None:
+    def __init__(self, backend: Backend, loss: nn.Cell, weight: float) -> None:
         super().__init__(auto_prefix=False)
         self.loss = loss
-        self.term = ctx.eager(PredictionTerm(ctx, weight))
-        self.cat = mint.cat if ascend.has_ascend_operators(ctx) else ops.cat
+        self.term = backend.ctx.eager(PredictionTerm(backend.ctx, weight))
+        self.cat = backend.library.cat
 
     def construct(self, outputs: Any, labels: Tensor) -> Any:
         positions, hidden, *predicted = outputs

@@ -5,21 +5,17 @@ from collections.abc import Collection, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn
 from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params
-from . import ascend
+from .backend import Backend
 from .config import Config, select_lora_targets
-from .layers import GATES, MLP, Normalize, RMSNorm
+from .layers import MLP, RMSNorm
 from .linear import Linear, LoRA
-from .operators import rms_norm
-
-if TYPE_CHECKING:
-    from muster import Context
 
 # The axis along which a weight of shape (outputs, inputs) is partitioned.
 COLUMN_PARALLEL = 0
@@ -41,16 +37,16 @@ class Scope:
     """
 
     def __init__(
-        self, ctx: "Context", config: Config, params: Params, stored: Collection[str] = (), extension: Any = None
+        self, backend: Backend, config: Config, params: Params, stored: Collection[str] = (), extension: Any = None
     ) -> None:
-        self.ctx = ctx
+        self.backend = backend
+        self.ctx = backend.ctx
         self.config = config
         self.params = params
         self.stored = stored
         self.extension = extension
         self.trunk = MULTIMODAL_TRUNK if f"{MULTIMODAL_TRUNK}.norm.weight" in stored else "model"
         """The module that has the embedding and the layers."""
-        self.is_ascend = ascend.has_ascend_operators(ctx)
         self.prefix = ""
         self.is_frozen = False
         self.is_reference = False
@@ -157,15 +153,7 @@ class Scope:
         """Return a norm that initially multiplies by `gain`. By default, it has the hidden size and the model's eps."""
         config = replace(self.config, rms_norm_eps=eps) if eps else self.config
         [weight] = self.create_weight(f"{name}.weight", [initialize_norm(config, width or config.hidden_size, gain)])
-        return RMSNorm(weight, config, self.select_norm(feeds_matmuls))
-
-    def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
-        """Return RMSNorm for the device. If only matmuls read its result, that may have their type."""
-        return ascend.select_norm(self.ctx, feeds_matmuls) if self.is_ascend else self.ctx.select_rms_norm(rms_norm)
-
-    def create_gate(self, activation: str) -> nn.Cell:
-        """Return a gated linear unit for the device."""
-        return ascend.FusedGate(self.ctx, activation) if self.is_ascend else GATES[activation]()
+        return RMSNorm(weight, config, self.backend.select_norm(feeds_matmuls))
 
     def create_matrices(
         self, name: str, widths: Any, axis: int, stacked: Any = None, inputs: int | None = None
@@ -194,7 +182,7 @@ class Scope:
             biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
         if self.find_rank(name):
             adapters = self.create_lora(name, widths, axis, inputs or self.config.hidden_size)
-        return [Linear(*each, is_eager=self.is_ascend) for each in zip(weights, biases, adapters, strict=True)]
+        return [self.backend.create_linear(*each) for each in zip(weights, biases, adapters, strict=True)]
 
     def find_rank(self, name: str) -> int:
         """Return the rank of a projection's adapter, or 0 if it has none."""
@@ -264,4 +252,5 @@ def create_mlp(scope: Scope, width: int) -> TensorParallel:
     else:
         halves = [scope.create_linear(name, widths, COLUMN_PARALLEL) for name in ("gate_proj", "up_proj")]
     projections = zip(*halves, scope.create_linear("down_proj", widths, ROW_PARALLEL), strict=True)
-    return TensorParallel(scope, [MLP(each, scope.create_gate(scope.config.activation)) for each in projections])
+    partitions = [MLP(each, scope.backend.create_gate(scope.config.activation)) for each in projections]
+    return TensorParallel(scope, partitions)

@@ -8,10 +8,9 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from mindspore import Tensor, float32, from_numpy, mint, nn, ops
+from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
 from mindspore.common.initializer import Normal, initializer
 
-from . import ascend_routing
 from .config import ExpertsConfig, SigmoidRouting, select_bias_update_rate
 from .linear import matmul_transposed
 from .operators import cast
@@ -34,34 +33,30 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
         self.normalizes = config.normalizes
         self.has_auxiliary_loss = config.loss_weight != 0
         self.scale = routing.scale
-        self.is_ascend = scope.is_ascend
-        choice = config.top_k, routing
-        self.select = ascend_routing.BiasedChoices(*choice) if scope.is_ascend else partial(select_in_groups, *choice)
+        self.sigmoid = scope.backend.library.sigmoid
+        self.select = scope.backend.create_selector(config)
+        self.add_counts = scope.backend.add_counts
         self.to_float(float32)  # overrides mixed precision, as in transformers
 
     def construct(self, x: Tensor, is_token: Tensor = None) -> tuple[Tensor, Tensor, Tensor]:
         logits = matmul_transposed(cast(x, float32), self.weight)
-        scores = mint.sigmoid(logits) if self.is_ascend else ops.sigmoid(logits)
+        scores = self.sigmoid(logits)
         weights, choices = self.select(scores, self.bias)
         if self.normalizes:
             weights = normalize_rows(weights)
         if is_token is None:
             return weights * self.scale, choices, None
         if self.training and self.update_rate:
-            self.add_counts(choices, is_token)
+            self.add_counts(self.bias, choices, is_token)
         # Without that loss, only metrics read the probabilities, and their gradient would be zero.
         probabilities = normalize_rows(scores if self.has_auxiliary_loss else ops.stop_gradient(scores))
         return weights * self.scale, choices, probabilities
 
-    def add_counts(self, choices: Tensor, is_token: Tensor) -> None:
-        """Add the number of tokens that chose each expert to its bias."""
-        count = len(self.bias)
-        if self.is_ascend:
-            # The startup trace tracks the flags, and MindSpore would then make the bias part of the tape.
-            self.bias.add_(ops.stop_gradient(ascend_routing.count_choices(choices, is_token, count)))
-        else:
-            counts = np.bincount(choices.asnumpy()[is_token.asnumpy()[:, 0] > 0].ravel(), minlength=count)
-            assign(self.bias, self.bias + from_numpy(counts.astype(np.float32)))
+
+def add_counts(bias: Parameter, choices: Tensor, is_token: Tensor) -> None:
+    """Add the number of tokens that chose each expert to its bias."""
+    counts = np.bincount(choices.asnumpy()[is_token.asnumpy()[:, 0] > 0].ravel(), minlength=len(bias))
+    assign(bias, bias + from_numpy(counts.astype(np.float32)))
 
 
 def normalize_rows(scores: Tensor) -> Tensor:

@@ -11,15 +11,14 @@ from typing import Any
 import numpy as np
 from mindspore import Tensor, float32, int64, mint, nn
 
-from ..ascend_delta_rule import ShiftedConvolution
-from ..ascend_routing import TopChoices
 from ..decoder import DecoderLayer, GatedAttention, PostNormLayer, SparseLayer
-from ..delta_net import AscendDeltaNet
-from ..experts import AscendPartition, ExpertLinear
+from ..decoding.cache import COMMON_FORMS, Cache, Forms, attend_to_cache
+from ..experts import ExpertLinear
 from ..layers import HeadNorm, RMSNorm
 from ..linear import Linear, Shared, matmul_transposed
 from ..operators import cast
-from .cache import COMMON_FORMS, Cache, Forms, attend_to_cache
+from .ascend_delta_rule import AscendDeltaNet, ShiftedConvolution
+from .ascend_routing import AscendPartition, TopChoices
 
 ALIGNMENT = 64
 """Attention reads whole multiples of this many columns, so that CANN can reuse its tiling for many tokens."""

@@ -4,16 +4,75 @@ Each chunk maps the state S to M S + B. M, B and the outputs are computed for al
 sequential, with one kernel per chunk in each direction.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from mindspore import Tensor, float32, mint, nn
 
-from .operators import cast
+from ..backend import Backend
+from ..delta_net import L2_EPS, RESET, Features, GatedDeltaNet, GatedOutput, Gates
+from ..linear import Shared
+from ..operators import cast
 
 CHUNK_SIZE = 128
 LEVELS = CHUNK_SIZE.bit_length() - 1
 pad = mint.nn.functional.pad
+
+
+class AscendDeltaNet(GatedDeltaNet):
+    """Computes `GatedDeltaNet` from the weights of the same cells, with fewer kernels. Heads are not transposed."""
+
+    def __init__(self, backend: Backend, features: Sequence[Features], gates: Gates, output: GatedOutput) -> None:
+        super().__init__(features, gates, BatchedDeltaRule(features[1].size), output)
+        self.convolve = ShiftedConvolution(features[0].kernel.requires_grad)
+        self.normalize = backend.select_norm()
+        self.glu = backend.create_gate("silu")
+
+    def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
+        heads = self.rule(*self.compute_features(x, positions, shared), *self.compute_gates(x, positions, shared))
+        return self.project_heads(x, heads, shared)
+
+    def project_heads(self, x: Tensor, heads: Tensor, shared: Shared) -> Tensor:
+        """Compute `GatedOutput`."""
+        gate = self.output.z_proj(x, shared)
+        heads = self.normalize(heads.reshape(-1, heads.shape[3]), shared[self.output.index], self.output.eps)
+        return self.output.out_proj(self.glu(gate, cast(heads.reshape(gate.shape), gate.dtype)), shared)
+
+    def compute_features(self, x: Tensor, positions: Tensor, shared: Shared) -> list[Tensor]:
+        """Return the queries, keys and values, which share one convolution."""
+        features = self.queries, self.keys, self.values
+        projected = cast(mint.cat([each.projection(x, shared) for each in features], 1), float32)
+        convolved = mint.nn.functional.silu(self.convolve(projected, self.join_kernels(), positions))
+        parts = mint.split(convolved, [len(each.kernel) for each in features], 1)
+        heads = [part.reshape((*positions.shape, -1, each.size)) for each, part in zip(features, parts, strict=True)]
+        return [*map(self.scale_heads, heads, [each.norm for each in features])]
+
+    def join_kernels(self) -> Tensor:
+        """Return the weights of the convolution, with a row for each tap."""
+        kernels = [each.kernel for each in (self.queries, self.keys, self.values)]
+        return mint.cat(kernels).squeeze(1).transpose(0, 1).contiguous()
+
+    def create_gains(self, size: int, norm: float) -> Tensor:
+        """Return the weight with which RMSNorm gives an L2 norm."""
+        return mint.full((size,), norm / size**0.5, dtype=float32)
+
+    def scale_heads(self, heads: Tensor, norm: float) -> Tensor:
+        """Scale each head to an L2 norm, unless that is 0."""
+        if not norm:
+            return heads
+        size = heads.shape[3]
+        return self.normalize(heads, self.create_gains(size, norm), L2_EPS / size)
+
+    def compute_gates(self, x: Tensor, positions: Tensor, shared: Shared) -> list[Tensor]:
+        """Return log α and β."""
+        gates = self.gates
+        steps = mint.nn.functional.softplus(cast(gates.a_proj(x, shared), float32) + gates.dt_bias)
+        log_alpha = -mint.exp(gates.a_log) * steps
+        # The gradient of `clamp` would upload its bound.
+        log_alpha = log_alpha.masked_fill(mint.logical_or(positions.reshape(-1, 1) == 0, log_alpha < RESET), RESET)
+        beta = mint.sigmoid(cast(gates.b_proj(x, shared), float32))
+        return [each.reshape((*positions.shape, -1, 1)) for each in (log_alpha, beta)]
 
 
 class BatchedDeltaRule(nn.Cell):  # type: ignore[misc]

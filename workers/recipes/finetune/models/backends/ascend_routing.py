@@ -4,13 +4,15 @@ Gradients are gathers and sums, because a scatter has no fixed order of addition
 float32, which is exact below 2²⁴ choices, because CANN sorts integers on the NPU's slow AI CPU.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from mindspore import Tensor, float32, int64, mint, nn, ops
+from mindspore import Parameter, Tensor, float32, int64, mint, nn, ops
 
-from .config import SigmoidRouting
-from .operators import cast
+from ..config import SigmoidRouting
+from ..experts import ExpertPartition
+from ..operators import cast
 
 
 class TopChoices(nn.Cell):  # type: ignore[misc]
@@ -87,9 +89,30 @@ def mark_tokens(positions: Tensor) -> Tensor:
     return cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
 
 
-def count_choices(choices: Tensor, is_token: Tensor, count: int) -> Tensor:
-    """Return the number of tokens that chose each of `count` experts."""
-    return mint.sum(count_numbers(choices, count) * is_token, 0)
+def add_counts(bias: Parameter, choices: Tensor, is_token: Tensor) -> None:
+    """See `add_counts` in sigmoid_routing.py."""
+    counts = mint.sum(count_numbers(choices, len(bias)) * is_token, 0)
+    # The startup trace tracks the flags, and MindSpore would then make the bias part of the tape.
+    bias.add_(ops.stop_gradient(counts))
+
+
+class AscendPartition(ExpertPartition):
+    """Has a row for every choice. Those of other partitions' experts come last, and give zeros."""
+
+    def __init__(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int, dtype: Any) -> None:
+        super().__init__(projections, glu, span)
+        self.has_all = len(span) == count
+        self.move = MoveRows(dtype)
+
+    def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
+        sizes, sources, rows = sort_choices(choices, self.first, self.count)
+        groups = sizes, self.has_all
+        tokens = mint.div(sources, choices.shape[1], rounding_mode="floor")  # `//` would upload the number
+        by_token = rows.reshape(choices.shape)
+        x = self.move(x, tokens, by_token)
+        hidden = self.glu(self.gate_proj(x, *groups), self.up_proj(x, *groups))
+        hidden = hidden * self.move(cast(weights.reshape(-1, 1), hidden.dtype), sources, rows)
+        return self.move(self.down_proj(hidden, *groups), by_token, tokens)
 
 
 def sort_choices(choices: Tensor, first: int, count: int) -> tuple[Tensor, Tensor, Tensor]:

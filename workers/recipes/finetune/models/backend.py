@@ -1,0 +1,99 @@
+"""The interface through which the layers get a device's operators. backends/ has its implementations."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from mindspore import Parameter, Tensor, nn
+
+from ..settings import Params
+from .config import Config, ExpertsConfig
+from .layers import Normalize, RotaryTables
+from .linear import Linear, LoRA
+from .rope_tables import create_rotary_tables
+
+if TYPE_CHECKING:
+    from muster import Context
+
+Documents = tuple[Any, ...]
+"""The length of the samples, followed by what a backend's attention needs to keep their documents apart."""
+HeadOperators = tuple[Sequence[nn.Cell], nn.Cell, Sequence[Any]]
+"""RoPE for the queries and for the keys, the attention, and the exchanges of axes before and after it."""
+
+
+class Backend(ABC):
+    """Creates the cells and functions that compute a model. The layers create the weights."""
+
+    is_eager: bool
+    """Whether the layers run uncompiled."""
+    library: Any
+    """`mindspore.ops` or `mindspore.mint`, for the functions that both have, such as `cat` and `split`."""
+
+    def __init__(self, ctx: "Context") -> None:
+        self.ctx = ctx
+
+    def create_linear(self, weight: Parameter, bias: Parameter | None, lora: LoRA | None) -> Linear:
+        """Return one partition of a projection."""
+        return Linear(weight, bias, lora, self.is_eager)
+
+    @abstractmethod
+    def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
+        """Return RMSNorm. If only matmuls read its result, that may have their type."""
+
+    @abstractmethod
+    def create_gate(self, activation: str) -> nn.Cell:
+        """Return a gated linear unit, given transformers' name of its activation."""
+
+    @staticmethod
+    @abstractmethod
+    def find_documents(positions: Tensor, has_padding: bool) -> Documents | None:
+        """Return the attention's `mask` for a micro-batch, or None if it takes those of `Decoder.create_masks`."""
+
+    def create_rotary_tables(self, config: Config, rope: Mapping[str, Any], length: int) -> Sequence[Tensor]:
+        """Return the tables of RoPE for one length, as `create_head_operators` takes them."""
+        return create_rotary_tables(rope, config.rotary_dim, length, config.head_dim, config.interleaves_rope)
+
+    @abstractmethod
+    def create_head_operators(
+        self, config: Config, params: Params, tables: RotaryTables, window: int | None
+    ) -> HeadOperators:
+        """Return the operators of one partition of an attention layer."""
+
+    @abstractmethod
+    def create_delta_net(self, features: Sequence[nn.Cell], gates: nn.Cell, output: nn.Cell) -> nn.Cell:
+        """Return one partition of a Gated DeltaNet layer, given the cells of delta_net.py that hold its weights."""
+
+    @abstractmethod
+    def create_selector(self, config: ExpertsConfig) -> Callable[..., tuple[Tensor, ...]]:
+        """Return a router's `select_top`, or with sigmoid routing its `select_in_groups`."""
+
+    def create_grouped_linear(self, weights: Sequence[Parameter]) -> nn.Cell:
+        """Return a projection with one weight for each group of rows."""
+        return self.ctx.GroupedLinear(weights)
+
+    @abstractmethod
+    def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
+        """Return the `ExpertPartition` of the experts in `span`. The layer has `count` experts."""
+
+    @staticmethod
+    @abstractmethod
+    def mark_tokens(positions: Tensor) -> Tensor:
+        """See `mark_tokens` in experts.py."""
+
+    @staticmethod
+    @abstractmethod
+    def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
+        """See `measure_load` in experts.py."""
+
+    @staticmethod
+    @abstractmethod
+    def add_counts(bias: Parameter, choices: Tensor, is_token: Tensor) -> None:
+        """See `add_counts` in sigmoid_routing.py."""
+
+    @abstractmethod
+    def reduce_activations(self, network: nn.Cell) -> None:
+        """Replace operators of the complete network by those that save less for the backward pass, if there are any."""
+
+    @abstractmethod
+    def select_decoding(self, config: Config, params: Params) -> tuple[Any, Any]:
+        """Return the function that creates the forms for decoding, and the class of their cache. See decoding/."""

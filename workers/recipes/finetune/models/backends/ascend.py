@@ -1,0 +1,159 @@
+"""The backend for Ascend, where the program API's fused operators replace those in operators.py.
+
+Heads keep the shape (samples, length, heads, head size), which the fused kernels take without a transpose.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from mindspore import Tensor, mint, nn
+
+from ...settings import Params
+from ..backend import Backend, Documents, HeadOperators
+from ..config import Config, ExpertsConfig
+from ..layers import Normalize, RotaryTables
+from ..operators import cast, matmul
+from . import ascend_decoding, ascend_routing
+from .ascend_delta_rule import AscendDeltaNet
+
+if TYPE_CHECKING:
+    from muster import Context
+
+GATES = {"silu": "swiglu", "gelu_pytorch_tanh": "geglu"}
+"""The names for `ctx.select_operator`, by transformers' name of the activation."""
+
+
+class AscendBackend(Backend):
+    """Launches few kernels, and routes tokens to experts on the device."""
+
+    is_eager = True  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
+    library = mint  # CANN would compile the kernels of `ops` for their shapes
+    mark_tokens = staticmethod(ascend_routing.mark_tokens)
+    measure_load = staticmethod(ascend_routing.measure_load)
+    add_counts = staticmethod(ascend_routing.add_counts)
+
+    def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
+        """One cast of the result spares one in each matmul that reads it."""
+        normalize = self.ctx.select_operator("rms_norm")
+        dtype = self.ctx.compute_dtype
+
+        def normalize_and_cast(x: Tensor, weight: Tensor, eps: float) -> Tensor:
+            y = normalize(x, weight, eps)
+            return y if y.dtype == dtype else cast(y, dtype)
+
+        return normalize_and_cast if feeds_matmuls else normalize
+
+    def create_gate(self, activation: str) -> nn.Cell:
+        return FusedGate(self.ctx, activation)
+
+    @staticmethod
+    def find_documents(positions: Tensor, has_padding: bool) -> Documents:
+        """Return the length of the samples, and the `ends` of `ctx.PackedAttention`. This waits for the device.
+
+        With `has_padding`, consecutive documents of one token count as one. They have no label, and no document sees
+        them.
+        """
+        is_first = positions.asnumpy() == 0
+        if has_padding:
+            is_single = is_first & np.pad(is_first[:, 1:], ((0, 0), (0, 1)), constant_values=True)
+            is_first[:, 1:] &= ~(is_single[:, 1:] & is_single[:, :-1])
+        return positions.shape[1], (*np.flatnonzero(is_first)[1:].tolist(), positions.size)
+
+    def create_rotary_tables(self, config: Config, rope: Mapping[str, Any], length: int) -> Sequence[Tensor]:
+        """Return cos and sin on the device, as the `rotary` operator takes them."""
+        tables = super().create_rotary_tables(config, rope, length)
+        columns = list_separated_pairs(config.head_dim) if config.interleaves_rope else slice(config.rotary_dim)
+        rotated = (Tensor(table.asnumpy()[:, :, None][..., columns].copy()) for table in tables[:2])
+        return [cast(table.to("Ascend"), self.ctx.compute_dtype) for table in rotated]
+
+    def create_head_operators(
+        self, config: Config, params: Params, tables: RotaryTables, window: int | None
+    ) -> HeadOperators:
+        rotary = FusedRotary(self.ctx, config.head_dim, tables)
+        if config.interleaves_rope:
+            rotary.rotate = separate_pairs(self.ctx, config, rotary.rotate)
+        return (rotary, rotary), DocumentAttention(self.ctx, config, window, max(tables)), (keep_axes, keep_axes)
+
+    def create_delta_net(self, features: Sequence[nn.Cell], gates: nn.Cell, output: nn.Cell) -> nn.Cell:
+        return AscendDeltaNet(self, features, gates, output)
+
+    def create_selector(self, config: ExpertsConfig) -> nn.Cell:
+        if config.routing:
+            return ascend_routing.BiasedChoices(config.top_k, config.routing)
+        return ascend_routing.TopChoices(config.top_k)
+
+    def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
+        return ascend_routing.AscendPartition(projections, glu, span, count, self.ctx.compute_dtype)
+
+    def reduce_activations(self, network: nn.Cell) -> None:
+        """Keep the fused operators."""
+
+    def select_decoding(self, config: Config, params: Params) -> tuple[Any, Any]:
+        operators = self.ctx._select_decoding(config.head_dim, config.attention_scale)
+        return ascend_decoding.create_forms, partial(ascend_decoding.AscendCache, operators)
+
+
+def list_separated_pairs(size: int) -> list[int]:
+    """Return the first dimension of each pair of neighbors, and then the second of each."""
+    return [*range(0, size - 1, 2), *range(1, size, 2)]
+
+
+class FusedGate(nn.Cell):  # type: ignore[misc]
+    """A gated linear unit."""
+
+    def __init__(self, ctx: "Context", activation: str) -> None:
+        super().__init__()
+        self.gate = ctx.select_operator(GATES[activation])
+
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
+        return self.gate(gate, up)
+
+
+class FusedRotary(nn.Cell):  # type: ignore[misc]
+    """Replaces `RotaryHeads`. `tables` has the backend's cos and sin for each padded length."""
+
+    def __init__(self, ctx: "Context", size: int, tables: RotaryTables) -> None:
+        super().__init__()
+        self.size = size
+        self.tables = tables
+        self.rotate = ctx.select_operator("rotary")
+
+    def construct(self, x: Tensor, length: int) -> Tensor:
+        return self.rotate(x.reshape(-1, length, x.shape[1] // self.size, self.size), *self.tables[length])
+
+
+def separate_pairs(ctx: "Context", config: Config, rotate: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return a `rotary` operator for interleaved pairs, which it first moves to the two halves.
+
+    That changes no product of a query and a key. A product with a permutation matrix is exact, and one kernel. The
+    dimensions without RoPE are pairs with an angle of 0, so that no kernel splits or joins a head.
+    """
+    size = config.head_dim
+    order = [*list_separated_pairs(size), *range(size - size % 2, size)]
+    permutation = cast(Tensor(np.eye(size, dtype=np.float32)[:, order].copy()).to("Ascend"), ctx.compute_dtype)
+
+    def reorder_and_rotate(x: Tensor, *angles: Tensor) -> Tensor:
+        return rotate(matmul(x.reshape(-1, size), permutation).reshape(x.shape), *angles)
+
+    return reorder_and_rotate
+
+
+class DocumentAttention(nn.Cell):  # type: ignore[misc]
+    """Attends within each document."""
+
+    def __init__(self, ctx: "Context", config: Config, window: int | None, max_length: int) -> None:
+        super().__init__()
+        is_known = "max_length" in inspect.signature(ctx.PackedAttention).parameters  # not to a host of 0.4.0
+        options = {"max_length": max_length} if is_known else {}
+        self.attend = ctx.PackedAttention(config.head_dim, config.attention_scale, window, **options)
+
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, documents: Documents) -> Tensor:
+        return self.attend(queries, keys, values, documents[1])
+
+
+def keep_axes(heads: Tensor) -> Tensor:
+    """Replace `SwapAxes`."""
+    return heads
