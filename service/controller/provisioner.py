@@ -23,7 +23,7 @@ from service.control.provisioning.release import (
     track_unneeded,
 )
 from service.control.provisioning.templates import label_workers
-from service.control.scheduling.claims import Claim, Offer, constraint_of
+from service.control.scheduling.claims import Claim, Offer, constraint_of_job
 from service.control.scheduling.ordering import PastUsage
 from service.control.scheduling.placement import needs_of
 from service.control.state.job import Job
@@ -109,7 +109,7 @@ class Provisioner:
         """Add whether new workers could run a job, which can then exclude even its only node."""
         if self._provider is None:
             return seen
-        constraint = constraint_of(job.spec, job.node_class)._replace(device=job.device, release=job.rank_release)
+        constraint = constraint_of_job(job)
         ranks = job.min_ranks
         claim = Claim("", needs_of(job.spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint)
         if claim not in self._fits_new_workers:

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from service.backend import Backend
 from service.control.scheduling.claims import constraint_of
-from service.control.scheduling.constraints import matches_placement
+from service.control.scheduling.constraints import list_compatible_classes, matches_placement
 from service.control.scheduling.placement import count_fitting_ranks
 from service.control.state.job import Job, Json, Phase
 from service.control.state.observation import Capacity, Node
@@ -167,21 +167,21 @@ def choose_nodes(source: ReplaySource, segment: Segment, spec: JobSpec, capacity
     def fits(nodes: Sequence[Node]) -> bool:
         return count_fitting_ranks(spec.resources, spec.min_ranks, Capacity(tuple(nodes))) >= spec.min_ranks
 
-    node_class = source.job.node_class
-    label = f"{spec.resources.device}-class"
+    def select_class(node_class: str) -> list[Node]:
+        label = f"{spec.resources.device}-class"
+        return [node for node in nodes if not node_class or node.labels.get(label, node_class) == node_class]
+
     nodes = [node for node in capacity.nodes if node.is_schedulable and matches_placement(constraint_of(spec), node)]
-    if node_class:
-        nodes = [node for node in nodes if node.labels.get(label, node_class) == node_class]
-    if not fits(nodes):
-        return spec, ""
+    classes = [each for each in list_compatible_classes(source.job, nodes) if fits(select_class(each))]
     started = (row for row in source.generations if row["from_step"] is not None and row["from_step"] < segment.step)
     overlapping = (row for row in started if (row["ended_step"] or segment.step) >= segment.start)
     used = {node for row in overlapping for node in row["nodes"]}
-    if not fits([node for node in nodes if node.name not in used]):
-        return spec, node_class
-    excluded = sorted({*spec.placement.exclude_nodes, *filter(None, used)})
-    placement = spec.placement.model_copy(update={"exclude_nodes": excluded})
-    return spec.model_copy(update={"placement": placement}), node_class
+    for node_class in classes:
+        if fits([node for node in select_class(node_class) if node.name not in used]):
+            excluded = sorted({*spec.placement.exclude_nodes, *filter(None, used)})
+            placement = spec.placement.model_copy(update={"exclude_nodes": excluded})
+            return spec.model_copy(update={"placement": placement}), node_class
+    return spec, classes[0] if classes else ""
 
 
 def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) -> Files:

@@ -22,6 +22,7 @@ from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.storage.lineage import read_lineage
+from workers.numerics.numeric_class import CPU_KERNELS, generalize_cpu
 
 pytestmark = pytest.mark.slow
 
@@ -221,6 +222,39 @@ def test_a_strict_job_stays_in_its_numeric_class_and_a_relaxed_one_spans_classes
         cluster.world.return_nodes()
         cluster.submit("relaxed", 7, determinism="relaxed")
         cluster.reach(relaxed=7)
+
+
+def test_a_job_whose_kernels_suit_any_cpu_mixes_classes_and_resumes_on_another_one():
+    def read_class(order):
+        entries = {"device": f"CPU {order.node}", "instructions": order.node, "thread_pool": "pinned"}
+        return generalize_cpu(entries | {CPU_KERNELS: "1"}) if order.work.job == "free" else entries
+
+    def pause(job, is_paused):
+        RequestStore(cluster.engine).pause(job, is_paused, cluster.now)
+
+    other_packages = Node("c", "node-c", {"CPU": 1}, labels={"cpu-class": "arm.2"})
+    with shared_cluster(a=labelled("a", 3, "x86"), b=labelled("b", 2, "arm"), c=other_packages) as cluster:
+        cluster.world.read_class = read_class
+        cluster.submit("pinned", 6, 1, shards=60, scaling={"patience": 2})
+        cluster.reach(pinned=3)
+        assert cluster.stays_constant(turns=5)
+        pause("pinned", True)
+        cluster.reach(pinned=0)
+        cluster.submit("free", 6, 1, shards=60, scaling={"patience": 2})
+        cluster.reach(free=5)
+        assert (cluster.nodes_of("free"), cluster.row("free").node_class) == ("aaabb", "x86.1")
+        pause("free", True)
+        cluster.reach(free=0)
+        step = cluster.row("free").step
+        cluster.world.lose_node("a")
+        cluster.restart_controller()
+        pause("pinned", False)
+        pause("free", False)
+        cluster.reach(free=2, pinned=0)
+        cluster.until(lambda: cluster.row("free").step > step)
+        assert (cluster.nodes_of("free"), cluster.count_redone()) == ("bb", 0)
+        assert not cluster.row("free").exclusions
+        assert has_code(cluster.row("pinned").reason, "nodes_unsuitable")
 
 
 def test_a_job_preempts_in_whichever_class_it_can():

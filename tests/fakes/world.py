@@ -136,6 +136,8 @@ class World:
         self.random = random
         self.nodes = {name: Node(name, f"node-{name}", {"CPU": amount}) for name, amount in cpus.items()}
         self.hosts: dict[HostName, FakeHost] = {}
+        self.read_class = lambda order: {"device": "CPU"}
+        """Returns the numeric class that the rank of a host reports."""
         self.of: dict[str, set[HostName]] = {}
         """Every host that each job ever had, or was asked about."""
         self.pending: list[tuple[HostName, str]] = []
@@ -230,12 +232,14 @@ class World:
                     pid=100 + number,
                     trouble="",
                     probe=_probe(host.order.work.layout, host.mesh_position, "other" if fault == "probe" else "same"),
-                    numeric_class={"device": "CPU"},
+                    numeric_class=self.read_class(host.order),
                 )
             if host.standby is not None and host.standby.rank.state == "starting" and self.random.random() < 0.7:
                 address = f"127.0.0.1:{19000 + host.order.work.host}-{host.seq}"  # never that of one before
                 probe = _probe(host.standby.layout, host.standby.mesh_position)
-                rank = RankReport("ready", address=address, pid=1, probe=probe, numeric_class={"device": "CPU"})
+                rank = RankReport(
+                    "ready", address=address, pid=1, probe=probe, numeric_class=self.read_class(host.order)
+                )
                 host.standby = Standby(host.standby.layout, host.standby.mesh_position, rank)
                 host.seq += 1
         plans = [host.plan for host in self.hosts.values() if host.plan is not None]

@@ -1,10 +1,19 @@
-"""The entries of a numeric class that all ranks of a job must share, even with `determinism: relaxed`."""
+"""The entries of a numeric class: those that depend on the machine, and those that all ranks of any job must share."""
 
 from collections.abc import Mapping
+from typing import Any
 
-PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann"
-"""The entries that depend on the machine rather than the program."""
-SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode", "threads"})
+from workers.common.wire.protocol import THREAD_POOL
+
+CPU_KERNELS = "cpu_kernels"
+"""An optional entry: the version of Muster's CPU kernels with which the job computes."""
+CPU_KEYS = frozenset({"device", "instructions", "numpy_dispatch", "cores", "threads", THREAD_POOL, "kernels"})
+"""The entries that describe the CPU and its threads. `kernels` says on which thread MindSpore's kernels run."""
+ANY_CPU = {"device": "CPU of any model", THREAD_POOL: "any"}
+"""Replaces CPU_KEYS. Classes are compared by their common keys, and one without THREAD_POOL counts as an old job's."""
+PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann", CPU_KERNELS
+"""The entries that depend on the machine or its libraries rather than the program."""
+SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode", "threads", CPU_KERNELS})
 """All other entries describe the hardware. Library versions can change more than rounding, such as the sample order."""
 REPEATED_CELL = "repeated_cell"
 """An optional entry: the second use of a cell, because of which numerics versions before 4 trained another network."""
@@ -22,7 +31,29 @@ def drop_hardware(numeric_class: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in numeric_class.items() if key in SOFTWARE_KEYS}
 
 
+def generalize_cpu(numeric_class: Mapping[str, str]) -> dict[str, str]:
+    """Return the class of a job whose kernels give the same results on every CPU, with any number of threads."""
+    return {key: value for key, value in numeric_class.items() if key not in CPU_KEYS} | ANY_CPU
+
+
+def is_cpu_independent(numeric_class: Mapping[str, str]) -> bool:
+    """Return whether a class is a result of `generalize_cpu`."""
+    return numeric_class.get("device") == ANY_CPU["device"]
+
+
+def can_split_micro_batches(head: Mapping[str, Any], count: int, size: int) -> bool:
+    """Return whether a job may resume from a checkpoint with `count` smaller micro-batches of `size` per step.
+
+    With the CPU kernels, the default size depends on the ranks, so a job with more ranks needs a smaller one.
+    """
+    stored = head["sampling"]
+    is_plain = not stored.get("is_stream") and not stored.get("drop_remainder") and stored.get("group_size", 1) == 1
+    is_split = stored["shard_batch"] > size and stored["shard_batch"] % size == 0
+    has_same_batch = stored["shards"] * stored["shard_batch"] == count * size
+    return CPU_KERNELS in head.get("class", {}) and is_plain and is_split and has_same_batch
+
+
 def list_platform_changes(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
     """Describe the differences in hardware, libraries and numerics version."""
-    keys = (key for key in (*PLATFORM_KEYS, "rules", "thread_pool", "kernels") if key in before and key in after)
+    keys = (key for key in (*PLATFORM_KEYS, "rules", THREAD_POOL, "kernels") if key in before and key in after)
     return [f"{key} {before[key]} → {after[key]}" for key in keys if before[key] != after[key]]

@@ -14,6 +14,7 @@ from service.control.state.job import TRAINS, Host, HostState, Job, Phase, Snaps
 from service.control.state.teams import DEFAULT_TEAM, SchedulerConfig
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.spec.model import PRIORITIES, JobFields, Resources
+from workers.numerics.numeric_class import is_cpu_independent
 
 ASSUMED_STARTUP_SECONDS = 30.0
 """Startup time of a joining rank, until the job has measured one."""
@@ -51,7 +52,7 @@ class Constraint(NamedTuple):
     labels: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """Each required label with its acceptable values."""
     same_hardware: bool = True
-    """Whether all nodes must have the same hardware class (`determinism: strict`)."""
+    """Whether all nodes must have the same hardware class (`determinism: strict`, unless any CPU will do)."""
     same_software: bool = True
     """Whether they must have the same package versions, because the job uses Muster's own environment."""
     node_class: str = ""
@@ -201,9 +202,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         uses_partial_replica=_may_change_layout(job),
         is_script=spec.depends_on_ranks,
         preferred_ranks_per_node=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,
-        constraint=constraint_of(spec, job.node_class)._replace(
-            device=job.device, release=release, avoided=job.excluded_nodes
-        ),
+        constraint=constraint_of_job(job)._replace(release=release, avoided=job.excluded_nodes),
         team=job.team,
         owner=job.owner,
         priority=PRIORITIES.index(job.priority),
@@ -224,7 +223,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     return claim
 
 
-def constraint_of(spec: JobFields, node_class: str = "") -> Constraint:
+def constraint_of(spec: JobFields) -> Constraint:
     """Return the node constraint of a spec."""
     placement = spec.placement
     return Constraint(
@@ -233,8 +232,16 @@ def constraint_of(spec: JobFields, node_class: str = "") -> Constraint:
         labels=tuple((name, tuple(values)) for name, values in placement.labels.items()),
         same_hardware=spec.determinism == "strict",
         same_software=spec.python is None,
-        node_class=node_class,
         excluded=tuple(placement.exclude_nodes),
+    )
+
+
+def constraint_of_job(job: Job) -> Constraint:
+    """Return a job's node constraint. It starts in one class, because only its ranks can tell that any CPU will do."""
+    constraint = constraint_of(job.spec)
+    same_hardware = constraint.same_hardware and not is_cpu_independent(job.numeric_class)
+    return constraint._replace(
+        device=job.device, same_hardware=same_hardware, node_class=job.node_class, release=job.rank_release
     )
 
 

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from service.control.scheduling.claims import Claim, Constraint, constraint_of
+from service.control.scheduling.claims import Claim, Constraint, constraint_of_job
 from service.control.scheduling.placement import VIRTUAL_PREFIX, count_fitting_ranks
 from service.control.state.job import Job
 from service.control.state.observation import Capacity, Node
@@ -86,7 +86,7 @@ def bind_constraints(claims: Iterable[Claim], capacity: Capacity) -> Binding:
 def fits_without(job: Job, excluded: Iterable[str], nodes: Collection[Node]) -> bool:
     """Return whether the idle cluster could run a job's minimum size, if it also excluded these nodes."""
     avoided = job.excluded_nodes.union(excluded)
-    constraint = constraint_of(job.spec)._replace(device=job.device, release=job.rank_release, avoided=avoided)
+    constraint = constraint_of_job(job)._replace(avoided=avoided)
     for group in _Binder(Capacity(tuple(nodes))).list_groups(constraint, job.node_class, is_waiting=True):
         usable = Capacity(tuple(node for node in nodes if node.id in group))
         if count_fitting_ranks(job.spec.resources, job.min_ranks, usable) == job.min_ranks:
@@ -101,6 +101,16 @@ def _find_class(claim: Claim, nodes: Mapping[str, Node]) -> str:
         if node in nodes and (found := nodes[node].labels.get(label)):
             return found
     return ""
+
+
+def list_compatible_classes(job: Job, nodes: Iterable[Node]) -> list[str]:
+    """Return a job's class label, followed by those of the other nodes on which its results are the same."""
+    constraint = constraint_of_job(job)
+    if constraint.same_hardware or not job.node_class:
+        return [job.node_class]
+    required = _select_compared(constraint, job.node_class)
+    others = {node.labels.get(f"{constraint.device}-class", "") for node in nodes} - {"", job.node_class}
+    return [job.node_class, *sorted(label for label in others if _select_compared(constraint, label) == required)]
 
 
 def _select_compared(constraint: Constraint, label: str) -> str:

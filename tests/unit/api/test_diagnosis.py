@@ -14,6 +14,7 @@ from tests.unit.api.bench import Bench
 from workers.common.messages.reason import Reason
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, list_digest_changes, pack_digests
 from workers.common.wire.reports import Record
+from workers.numerics.numeric_class import ANY_CPU
 
 SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient"), samples="<b>x</b>.jsonl")
 
@@ -86,6 +87,23 @@ def test_a_verification_runs_between_checkpoints_at_low_priority_on_other_nodes(
     assert [(item["start"], item["step"], item["outcome"]) for item in items] == [(0, 4, "pending"), (4, 12, "pending")]
     spec = bench.user.get(f"/v1/jobs/{items[1]['id']}").json()["spec"]
     assert (spec["priority"], spec["placement"]["exclude_nodes"]) == ("low", ["node-a"])
+
+
+@pytest.mark.parametrize(
+    ("numerics", "other", "expected"),
+    [(ANY_CPU, "arm.1", ("arm.1", ["node-a"])), (ANY_CPU, "arm.2", ("x86.1", [])), ({}, "arm.1", ("x86.1", []))],
+)
+def test_a_verification_prefers_another_cpu_only_if_the_kernels_suit_any(bench, numerics, other, expected):
+    job = train(bench, numerics=numerics)
+    jobs = bench.lead().jobs
+    known = jobs.load(job)
+    pinned = replace(known.snapshot.job, node_class="x86.1")
+    jobs.commit(known, Decision(pinned, known.snapshot.generation, known.snapshot.hosts), NOW)
+    classes = {"a": "x86.1", "b": other}
+    jobs.show_nodes([Node(name, f"node-{name}", {"CPU": 4}, labels={"cpu-class": classes[name]}) for name in "ab"], NOW)
+    [item] = bench.user.post(f"/v1/jobs/{job}/verify", json={}).json()["items"]
+    replay = jobs.load(item["id"]).snapshot.job
+    assert (replay.node_class, [*replay.spec.placement.exclude_nodes]) == expected
 
 
 def test_impossible_and_forged_replays_are_refused(bench):

@@ -5,6 +5,7 @@ from ray._private.label_utils import parse_node_labels_string
 
 from api.cli.render import device_rows, node_row
 from service.cluster.labels import build_labels, decode_labels
+from service.control.effects import work_of
 from service.control.state.job import Phase
 from service.control.state.membership import find_numeric_mismatch, format_requirements
 from service.labels import format_labels, parse_labels
@@ -13,6 +14,7 @@ from tests.messages import has_code
 from workers.common.wire.reports import RankReport
 from workers.compute.device.cpu import numeric_cpu
 from workers.host.environment import environment
+from workers.numerics.numeric_class import CPU_KERNELS, generalize_cpu, list_platform_changes
 
 XEON = {"device": "CPU Intel(R) Xeon(R) Platinum 8375C CPU @ 2.90GHz", "instructions": "x86_64 avx2"}
 PACKAGES = {"mindspore": "2.10.0", "numpy": "1.26.4"}
@@ -72,6 +74,22 @@ def test_only_a_relaxed_job_accepts_other_hardware():
     rank = RankReport(numeric_class=CLASS | {"device": "CPU other"}, probe=PROBE | {"gradient": "other"})
     assert find_numeric_mismatch(build_job("relaxed"), rank) is None
     assert has_code(find_numeric_mismatch(build_job("strict"), rank), "class_differs")
+
+
+def test_the_kernel_version_replaces_the_cpu_and_its_threads():
+    common = PACKAGES | {"code": "c", CPU_KERNELS: "1"}
+    xeon = common | XEON | {"numpy_dispatch": "a", "threads": "1", "thread_pool": "pinned", "kernels": "inline"}
+    arm = common | {"device": "CPU aarch64", "instructions": "aarch64", "cores": "0x48/0xd01", "threads": "3"}
+    general = generalize_cpu(xeon)
+    assert general == generalize_cpu(arm | {"thread_pool": "4 of 4 cores"})
+    assert common.items() <= general.items()
+    state = job(Phase.RUNNING, numeric_class=general)
+    assert not work_of(state, 1, "/storage").legacy_numerics
+    for other in (xeon, general | {CPU_KERNELS: "2"}, general | {"mindspore": "2.11.0"}):
+        assert has_code(find_numeric_mismatch(state, RankReport(numeric_class=other)), "class_differs")
+        assert list_platform_changes(general, other)
+    relaxed = job(Phase.RUNNING, spec=spec(determinism="relaxed"), numeric_class=general)
+    assert find_numeric_mismatch(relaxed, RankReport(numeric_class=general | {CPU_KERNELS: "2"}))
 
 
 @pytest.mark.parametrize("key", ["code", "data", "mindspore", "sample_ids"])
