@@ -276,6 +276,7 @@ def _row_of_node(node: Node, usage: Usage, now: datetime) -> Row:
         "leaves_by": node.notice.by if node.notice else None,
         "labels": dict(node.labels),
         "devices": msgspec.to_builtins(node.devices),
+        "release": node.release,
         "usage": dict(usage),
         "seen": now,
     }

@@ -269,7 +269,7 @@ class Queries(Repository):
 
     def nodes(self, teams: Collection[str] | None = None) -> Rows:
         """Return the nodes as last seen, with their ranks, jobs and penalties. Jobs outside `teams` are anonymized."""
-        wanted = sa.select(t.nodes)
+        wanted = sa.select(*(column for column in t.nodes.c if column is not t.nodes.c.release))
         with reading(self._engine) as connection:
             jobs = jobs_by_node(connection)
             rows = [dict(row) for row in connection.execute(wanted.order_by(t.nodes.c.name, t.nodes.c.id)).mappings()]
@@ -284,6 +284,12 @@ class Queries(Repository):
             row["jobs"] = merge_hidden_jobs(row["jobs"], teams)
             row["ranks"] = sum(item["ranks"] for item in row["jobs"])
         return rows
+
+    def node_releases(self) -> set[str]:
+        """Return the releases of the live nodes that accept ranks. An unknown release is ""."""
+        wanted = sa.select(t.nodes.c.release, t.nodes.c.total).where(t.nodes.c.is_alive, t.nodes.c.closed == "")
+        with reading(self._engine) as connection:
+            return {row.release for row in connection.execute(wanted) if row.total.get("CPU")}
 
     def disks(self) -> list[Disk]:
         """Return the API's disks and, unless they include it, the scratch disk of each node that runs ranks."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from service.control.state.job import Job
 from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
-from workers.common.spec.model import JobSpec
+from workers.common.spec.model import JobFields, JobSpec
 from workers.common.wire.features import Feature
 from workers.common.wire.reports import HostReport
 
@@ -84,6 +84,20 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
     if job.desired_divisor > 1:
         yield Feature.RUNGS, Reason.of("rungs_node_too_old")
     yield from _list_required_at_startup(job)
+    if uses_kernels(spec):
+        yield Feature.CPU_KERNELS, Reason.of("kernels_node_too_old", value=spec.params["kernels"])
+
+
+def can_use_kernels(spec: JobFields) -> bool:
+    """Return whether Muster's CPU kernels apply to a job of the recipe. Otherwise it ignores `params.kernels`."""
+    return spec.resources.device == "cpu" and spec.precision.compute == "fp32" and spec.execution != "graph"
+
+
+def uses_kernels(spec: JobFields) -> bool:
+    """Recognize a job of the recipe that computes with the kernels. Other programs may have one of these fields."""
+    names = spec.params.keys()
+    is_recipe = spec.program == "program:build" and names & {"model", "config"} and names & {"data", "sources"}
+    return bool(is_recipe and spec.params.get("kernels")) and can_use_kernels(spec)
 
 
 def _is_pretraining(spec: JobSpec) -> bool:

@@ -234,6 +234,7 @@ nodes = Table(
     Column("usage", sa.JSON(none_as_null=True)),  # cores and bytes that ranks use there, by job; see SCRATCH_KEY
     Column("labels", sa.JSON, nullable=False, server_default="{}"),
     Column("devices", sa.JSON, nullable=False, server_default="[]"),  # utilization, memory and health of accelerators
+    Column("release", sa.String(64), nullable=False, server_default=""),  # empty while it is unknown
     Column("seen", Utc, nullable=False),
 )
 

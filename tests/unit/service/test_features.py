@@ -161,6 +161,26 @@ def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     assert explain({}, features=old, failure=failure) == "argument_node_too_old"
 
 
+@pytest.mark.parametrize(
+    ("params", "fields", "code"),
+    [
+        ({"model": "m", "data": "/d", "kernels": 1}, {}, "kernels_node_too_old"),
+        ({"config": {}, "sources": {}, "kernels": 1}, {}, "kernels_node_too_old"),
+        ({"model": "m", "data": "/d", "kernels": 0}, {}, ""),
+        ({"model": "m", "data": "/d"}, {}, ""),
+        ({"model": "m", "data": "/d", "kernels": 1}, {"resources": {"npu": 1}}, ""),
+        ({"model": "m", "data": "/d", "kernels": 1}, {"precision": {"compute": "fp16"}}, ""),
+        ({"kernels": 64}, {}, ""),  # another program
+    ],
+)
+def test_a_host_of_release_0_5_0_gets_no_job_that_needs_the_cpu_kernels(params, fields, code):
+    def explain(features):
+        state = job(spec=spec(params=params, execution="blocks", **fields))
+        return kind_of(find_missing_support(state, Seen({1: report(1, features=features)}), 1) or "")
+
+    assert (explain(set(Feature) - {Feature.CPU_KERNELS}), explain(set(Feature))) == (code, "")
+
+
 def test_a_script_does_not_run_without_its_data():
     script = JobSpec.model_validate({"name": "s", "bundle": spec().bundle, "script": ["train.py"], **DATA})
     assert kind_of(find_missing_support(job(spec=script), observe("6bc8056"), 1)) == "node_too_old"

@@ -52,6 +52,8 @@ class Feature(StrEnum):
     """`checkpoint.keep_at`, the arguments `z_loss`, `cooldown_floor` and `validation`, and further token formats."""
     CHAT_SETTINGS = "chat_settings"
     """The arguments `system` and `chat_template_kwargs`."""
+    CPU_KERNELS = "cpu_kernels"
+    """Version 1 of Muster's CPU kernels, which the recipe's `params.kernels` selects."""
 
 
 LEGACY_FLAGS = {
