@@ -125,7 +125,8 @@ def main() -> None:
     access = SourceAccess(sees_all_paths=body["is_one_machine"], inherited=body.get("inherited", {}))
     try:
         report = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access)
-        result = report.model_dump() | {"footprint": report.footprint}
+        hidden = [name for name, field in Report.model_fields.items() if field.exclude]
+        result = report.model_dump() | {name: getattr(report, name) for name in hidden}
     except Refusal as error:
         result = {"refusal": Message.of(error.reason).model_dump(), "field": error.field}
     json.dump(result, sys.stdout)

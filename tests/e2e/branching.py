@@ -23,6 +23,7 @@ from tests.s3_server import BUCKET, FaultProxy, S3Server
 from workers.local import run_local
 from workers.numerics.permutation import Permutation
 from workers.recipes.finetune import FOLDER
+from workers.recipes.finetune.settings import KERNEL_VERSION
 from workers.tokens.locations import open_location
 from workers.tokens.megatron import MegatronWriter
 
@@ -103,7 +104,7 @@ def submit_parent(client: Client, proxy: FaultProxy, model: Json | Path, *others
 def train_reference(folder: Path, steps: int, params: Json, execution: str = "blocks") -> str:
     """Return the hash of an undisturbed run from step 0 on one rank, without the service and from local files."""
     names = {"web", "code"}.union(*params.get("phases", {}).values())
-    params = params | {"objective": "pretrain", "length": LENGTH, "end_token": END_TOKEN}
+    params = params | {"objective": "pretrain", "length": LENGTH, "end_token": END_TOKEN, "kernels": KERNEL_VERSION}
     params["sources"] = {name: str(folder / name) for name in names}
     spec = {"program": "program:build", "execution": execution, "conformance": "off", "steps": steps, "params": params}
     spec |= {"shards": BATCH // MICRO_BATCH, "shard_batch": MICRO_BATCH, "on_anomaly": "skip"}

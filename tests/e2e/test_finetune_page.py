@@ -60,6 +60,7 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
     assert (params.pop("system"), params.pop("chat_template_kwargs")) == ("Be brief.\n\nBe kind.", {})
     assert params.pop("validation_data") == "validation_data/held.jsonl"
+    assert params.pop("kernels") == 1
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
 
 

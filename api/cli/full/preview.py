@@ -12,6 +12,7 @@ from api.cli.shell import connect, read_hub_variables
 from api.client import Client, MusterError, NotReachable, locate_pretraining
 from api.finetune.devices import CHOSEN_FIELDS, check_precision, choose_device
 from api.finetune.kept_checkpoints import explain_planned_size
+from api.finetune.kernels import choose_kernels, keep_kernels
 from api.finetune.memory import check_npu_memory
 from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
 from api.finetune.preflight import run_preflight
@@ -78,19 +79,19 @@ def _validate(kind: type[Request], fields: Json) -> Request:
 def _complete_spec(
     request: RecipeRequest, spec: Json, notes: list[Reason], resolve: Callable[..., Json]
 ) -> ResolvedSpec:
-    """Add the device that the service would choose. `notes` explain the spec's defaults, as the service does too."""
+    """Add the device and kernels that the service would choose. `notes` explain the spec's defaults."""
     options = request.model_dump(exclude_none=True, exclude={"data", *FILE_OPTIONS})
     try:
         answer = resolve(connect(), **options)
     except (MusterError, NotReachable, OSError, ValueError) as error:
         choice = choose_device(request, spec, Supply(), "")
+        choice = choice if _is_old_service(error) else choose_kernels(choice)
         check_precision(request, choice)
         return ResolvedSpec(choice.spec, [*choice.notes, *notes, _explain_no_answer(error)], is_from_service=False)
     fields = JobFields.model_validate({name: answer["spec"][name] for name in (*PLACEHOLDERS, *CHOSEN_FIELDS)})
     chosen = fields.model_dump(include=set(CHOSEN_FIELDS), exclude_defaults=True)
-    return ResolvedSpec(
-        keep_micro_batch(request, spec, answer["spec"]) | chosen, answer["warnings"], is_from_service=True
-    )
+    kept = keep_micro_batch(request, keep_kernels(spec, answer["spec"]), answer["spec"])
+    return ResolvedSpec(kept | chosen, answer["warnings"], is_from_service=True)
 
 
 def _check_spec(
@@ -107,6 +108,11 @@ def _check_spec(
     return {"spec": sized.spec, "preview": report.model_dump(), "warnings": [*resolved.warnings, *notes]}
 
 
+def _is_old_service(error: Exception) -> bool:
+    return isinstance(error, MusterError) and any(each["field"] == "preflight" for each in error.errors)
+
+
 def _explain_no_answer(error: Exception) -> Reason:
-    is_old_service = isinstance(error, MusterError) and any(each["field"] == "preflight" for each in error.errors)
-    return Reason.of("finetune_service_old") if is_old_service else Reason.of("finetune_cluster_unknown", why=error)
+    if _is_old_service(error):
+        return Reason.of("finetune_service_old")
+    return Reason.of("finetune_cluster_unknown", why=error)

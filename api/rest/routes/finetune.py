@@ -11,6 +11,7 @@ from fastapi import APIRouter
 from api.finetune.devices import Choice, check_precision, choose_device, explain_rank_count, keep_device
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.kept_checkpoints import explain_planned_size
+from api.finetune.kernels import choose_kernels, keep_kernels
 from api.finetune.lora_targets import inherit_lora_targets
 from api.finetune.memory import check_npu_memory, find_npu_memory
 from api.finetune.micro_batch import choose_micro_batch, keep_micro_batch
@@ -40,6 +41,7 @@ from api.rest.routes.submit import (
     submit_draft,
 )
 from api.rest.schemas import Submitted
+from service.admission.micro_batch import lower_micro_batch
 from service.admission.submission import read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
@@ -158,7 +160,7 @@ def _submit_request(
         report = Report()
     else:
         report = check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
-        sized = choose_micro_batch(request, choice.spec, report)
+        sized = choose_micro_batch(request, choice.spec, report, Supply.load(back).list_matching(draft.fields))
         draft = SpecDraft.of(sized.spec | {"bundle": digest})
         notes = [*notes, *sized.notes]
     memory_notes = _check_memory(draft.fields, report, back)
@@ -182,7 +184,7 @@ def _submit_request(
 def _complete_spec(
     request: RecipeRequest, spec: Json, back: Backend, caller: Principal, first_attempt: str | None
 ) -> Choice:
-    """Choose the device. A retried request and a resumed job keep the earlier choices, whatever has changed since."""
+    """Choose the device and the kernels. A retried request and a resumed job keep the earlier choices."""
     fields = read_fields(spec)
     if fields is None:
         return Choice(spec)
@@ -195,14 +197,16 @@ def _complete_spec(
             return Choice(spec)
         return _keep_choices(request, spec, job, back)
     with suppress(Problem):  # admission reports it with the other errors
-        return choose_device(request, spec, Supply.load(back), resolve_team(caller, fields.team))
+        choice = choose_device(request, spec, Supply.load(back), resolve_team(caller, fields.team))
+        return choose_kernels(choice, back.queries.node_releases())
     return Choice(spec)
 
 
 def _keep_choices(request: RecipeRequest, spec: Json, job: str, back: Backend) -> Choice:
     earlier = back.queries.job(job)["spec"]
     spec = inherit_lora_targets(spec, earlier, read_bundle(earlier["bundle"], back))
-    return keep_device(request, keep_micro_batch(request, spec, earlier), job, earlier)
+    spec = keep_micro_batch(request, keep_kernels(spec, earlier), earlier)
+    return keep_device(request, lower_micro_batch(SpecDraft.of(earlier).fields, spec), job, earlier)
 
 
 def _check_memory(spec: JobFields, report: Report, back: Backend) -> list[Reason]:

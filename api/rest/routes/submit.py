@@ -15,6 +15,7 @@ from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
 from api.finetune.kept_checkpoints import explain_resumed_storage, update_kept_steps
+from api.finetune.kernels import keep_kernels
 from api.finetune.resuming import (
     explain_rate_rise,
     explain_resumed_schedule,
@@ -30,9 +31,11 @@ from api.rest.body_limits import MAX_STRING_CHARACTERS
 from api.rest.problems import Problem
 from api.rest.schemas import Bundle, Submitted, Written
 from service.admission.checkpoints import explain_earlier_start
+from service.admission.micro_batch import lower_micro_batch
 from service.admission.submission import check_steps_remain, check_submission, check_team, read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
+from service.control.state.features import uses_kernels
 from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
@@ -167,7 +170,10 @@ def clone(
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
-    draft = SpecDraft.of(update_kept_steps(SpecDraft.of(stored).fields, wanted))
+    original = SpecDraft.of(stored).fields
+    if "start_from" in wanted and uses_kernels(original):  # new `params` may omit what submission has added
+        wanted = keep_kernels(wanted, stored)
+    draft = SpecDraft.of(update_kept_steps(original, lower_micro_batch(original, wanted)))
     may_lack_rewards = changes.keys() & {"params", "data"} and draft.knows("bundle", "params", "data")
     if may_lack_rewards and draft.fields.params.get("reward"):
         missing = list_missing_rewards(draft.fields, read_bundle(draft.fields.bundle, back) or b"")
