@@ -179,7 +179,9 @@ def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, clus
     scores *= model.full_share
     depth = 2 * model.hidden + (width + model.active_inner) / spread.tensor
     operations = 2 * (model.products / spread.tensor + model.count_excess(spread.tensor))
-    operations += (1 - model.full_share) * model.linear.operations * divide_heads(model.linear.key_heads, spread.tensor)
+    operations += (
+        (1 - model.full_share) * model.linear_operations * divide_heads(model.linear.num_key_heads, spread.tensor)
+    )
     products = cluster.product_seconds(tokens * operations, depth)
     # A micro-batch reads every expert's weights, although each token is multiplied by only a few.
     products += cluster.moving_seconds(WEIGHT * model.inactive / model.layers / spread.tensor)

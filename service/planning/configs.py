@@ -17,7 +17,7 @@ from service.planning.families import (
     VISION_LANGUAGE,
     FamilyDefaults,
 )
-from service.planning.transformer import Experts, LatentAttention, LinearAttention, Transformer
+from service.planning.transformer import Transformer
 from workers.common.jobfolder.names import did_you_mean
 from workers.recipes.finetune.models.config import PREDICTION_LAYERS
 from workers.recipes.finetune.models.family import Bias, Family
@@ -204,18 +204,18 @@ def _build_exact(fields: Config, text: Config, length: int, family: FamilyDefaul
     else:
         model = _build_shape(fields, length, gated=family.gated)
     model = replace(model, output_gate=family.output_gate)
-    linear = model.linear
+    linear_layers = len(model.linear.layers)
     norm = model.hidden * (1 if family.gated else 2)
     norms = model.layers * _count_norms(fields, family) * norm
     if _has_bias(fields, family.qk_norm):
-        norms += (model.layers - linear.layers) * 2 * model.head
+        norms += (model.layers - linear_layers) * 2 * model.head
     if model.latent:
-        norms += model.layers * (model.latent.query_rank + model.latent.rank)
+        norms += model.layers * ((model.latent.query_rank or 0) + model.latent.key_value_rank)
     outer_norms = 2 if family.embedding_norm else 1
     positions = _get_size(fields, POSITIONS) if family.learned_positions else 0
     return replace(
         model,
-        vectors=norms + _count_biases(fields, family, model) + linear.layers * linear.vectors,
+        vectors=norms + _count_biases(fields, family, model) + linear_layers * model.linear_vectors,
         outer_parameters=outer_norms * norm + positions * model.hidden,
     )
 
@@ -228,16 +228,12 @@ def _build_from_recipe(fields: Config, length: int, recipe: Family) -> Transform
     require_integer(PREDICTION_LAYERS, predictors, 0)
     fields = {**fields, "num_hidden_layers": model.layers}
     experts = None if fields.get("num_experts") == 0 else recipe.read_experts(fields)  # Qwen3-MoE is then dense
-    if experts and (layers := len(experts.layers) + predictors):
-        has_gate = bool(experts.shared_width and not experts.routing)
-        sizes = experts.count, experts.top_k, experts.width, experts.shared_width
-        model = replace(model, experts=Experts(layers, *sizes, has_gate))
+    if experts and (layers := (*experts.layers, *range(model.layers, model.layers + predictors))):
+        model = replace(model, experts=replace(experts, layers=layers))
     if linear := recipe.read_delta_net(fields, {}):
-        widths = linear.num_key_heads, linear.num_value_heads, linear.key_head_dim, linear.value_head_dim
-        model = replace(model, linear=LinearAttention(len(linear.layers), *widths, linear.conv_kernel_dim))
+        model = replace(model, linear=linear)
     if latent := recipe.read_latent(fields):
-        dims = latent.key_value_rank, latent.plain_dim, latent.rotary_dim, latent.value_dim
-        model = replace(model, latent=LatentAttention(latent.query_rank or 0, *dims), head=latent.head_dim)
+        model = replace(model, latent=latent, head=latent.head_dim)
     return replace(model, layers=model.layers + predictors, predictors=predictors)
 
 
@@ -252,9 +248,9 @@ def _count_norms(fields: Config, family: FamilyDefaults) -> int:
 
 def _count_biases(fields: Config, family: FamilyDefaults, model: Transformer) -> int:
     """Return the number of bias parameters in the projections of all layers."""
-    full = model.layers - model.linear.layers
+    full = model.layers - len(model.linear.layers)
     queries = 2 * model.heads if model.output_gate else model.heads
-    projected = model.latent.compressed if model.latent else model.head * (queries + 2 * model.groups)
+    projected = model.compressed if model.latent else model.head * (queries + 2 * model.groups)
     sizes: list[tuple[Bias, int]] = [
         (family.qkv_bias or family.attention_bias, full * projected),
         (family.attention_bias, full * model.hidden),

@@ -69,7 +69,7 @@ class Cut:
 def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
     """Yield the valid configurations for `count` devices and global batch size `batch`."""
     # Each tensor-parallel rank holds whole experts, or else whole heads.
-    for tensor in _common_divisors(count, model.experts.count or gcd(model.groups, model.linear.key_heads)):
+    for tensor in _common_divisors(count, model.experts.count or gcd(model.groups, model.linear.num_key_heads)):
         sequence = tensor > 1 and not model.experts.layers
         for stages in _common_divisors(count // tensor, count // tensor):
             copies = count // tensor // stages
@@ -123,13 +123,13 @@ def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -
     query_heads = 2 * model.heads if model.output_gate else model.heads
     attention = 4 * model.head * (query_heads + model.groups)
     if model.latent:  # the inputs and outputs of the latents' norms, and the heads without their padding
-        replicated += 4 * model.latent.compressed
+        replicated += 4 * model.compressed
         attention += 2 * model.heads * model.latent.value_dim
     if not model.flash and recompute != "selective":  # attention scores per token: softmax and dropout
         attention += 5 * model.heads * model.length
     mixing = model.full_share * attention * divide_heads(model.groups, spread.tensor)
     mixing += (
-        (1 - model.full_share) * 2 * model.linear.activations * divide_heads(model.linear.key_heads, spread.tensor)
+        (1 - model.full_share) * 2 * model.linear_activations * divide_heads(model.linear.num_key_heads, spread.tensor)
     )
     return tokens * (replicated / sequence_parts + mixing + count_feed_forward_bytes(model, spread.tensor))
 
@@ -139,15 +139,15 @@ def count_feed_forward_bytes(model: Transformer, tensor: int) -> float:
 
     Every device has a row for each of a token's experts, including those of other devices.
     """
-    choices = model.sparse_share * model.experts.active
-    routed = choices * model.experts.inner
+    choices = model.sparse_share * model.experts.top_k
+    routed = choices * model.experts.width
     return (6 if model.gated else 4) * (routed + (model.active_inner - routed) / tensor) + 4 * choices * model.hidden
 
 
 def count_cache_bytes(model: Transformer, tensor: int = 1) -> float:
     """Return a device's bytes per layer for a rollout batch: the key-value cache, and linear attention's states."""
     cache = 2 * WEIGHT * model.length * model.groups * model.head * divide_heads(model.groups, tensor)
-    state = 4 * model.linear.state * divide_heads(model.linear.key_heads, tensor)
+    state = 4 * model.linear_state * divide_heads(model.linear.num_key_heads, tensor)
     return model.rollout_batch_size * (model.full_share * cache + (1 - model.full_share) * state)
 
 

@@ -162,7 +162,7 @@ def test_a_prediction_layer_has_experts_even_after_dense_layers():
     predicting = parse_config(config, {"num_nextn_predict_layers": 1}).model
     deeper = parse_config(config, {"num_hidden_layers": 4}).model
     assert predicting.experts == deeper.experts
-    assert deeper.experts.layers == 1
+    assert len(deeper.experts.layers) == 1
 
 
 def test_the_cache_of_a_rollout_batch_decides_whether_a_layout_fits(tmp_path):

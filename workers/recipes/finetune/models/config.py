@@ -71,17 +71,6 @@ class LatentConfig:
         """The size to which queries, keys and values are padded."""
         return max(self.key_dim, self.value_dim)
 
-    def describe_projections(self, hidden: int, heads: int) -> dict[str, tuple[int, int]]:
-        """Return the two sizes of each projection's weight, in either order."""
-        shapes = {
-            "kv_a_proj_with_mqa": (hidden, self.key_value_rank + self.rotary_dim),
-            "kv_b_proj": (self.key_value_rank, heads * (self.plain_dim + self.value_dim)),
-            "o_proj": (hidden, heads * self.value_dim),
-        }
-        if self.query_rank is None:
-            return shapes | {"q_proj": (hidden, heads * self.key_dim)}
-        return shapes | {"q_a_proj": (hidden, self.query_rank), "q_b_proj": (self.query_rank, heads * self.key_dim)}
-
 
 @dataclass(frozen=True)
 class DeltaNetConfig:
@@ -93,6 +82,11 @@ class DeltaNetConfig:
     key_head_dim: int
     value_head_dim: int
     conv_kernel_dim: int
+
+    @property
+    def channels(self) -> int:
+        """The total width of the queries, keys and values, which pass through the convolution."""
+        return 2 * self.num_key_heads * self.key_head_dim + self.num_value_heads * self.value_head_dim
 
 
 @dataclass(frozen=True)

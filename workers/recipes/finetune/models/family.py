@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from ..options import drop_nulls, read_number, require, require_choice, require_integer
-from ..settings import ATTENTION, DELTA_NET, FUSED_MLP, MLP, PROJECTIONS, Params
+from ..settings import ATTENTION, FUSED_MLP, MLP, PROJECTIONS, Params
 from .config import (
     PREDICTION_LAYERS,
     Config,
@@ -28,6 +28,7 @@ from .rope_config import (
     read_rotary_dim,
     split_rope,
 )
+from .shapes import describe_layer
 
 SIZES = ("vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
 REAL_FIELDS = ("rms_norm_eps", "initializer_range", "router_aux_loss_coef")
@@ -268,14 +269,7 @@ def _check_lora_targets(config: Config, params: Params) -> None:
     if config.experts and config.experts.shared_width and not config.experts.routing:
         present.add("shared_expert_gate")
     for index in range(params.frozen_layers, config.num_hidden_layers):
-        is_linear = config.delta_net and index in config.delta_net.layers
-        present.update(DELTA_NET if is_linear else _list_attention_projections(config))
+        present.update(describe_layer(config, index)[0])
     choices = [name for name in PROJECTIONS if name in present]
     for name in select_lora_targets(config, params):
         require_choice("params.lora_targets", name, [*choices, "all-linear"])
-
-
-def _list_attention_projections(config: Config) -> tuple[str, ...]:
-    if not config.latent:
-        return ATTENTION
-    return tuple(config.latent.describe_projections(config.hidden_size, config.num_attention_heads))
