@@ -7,7 +7,7 @@ across rescaling.
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -17,6 +17,7 @@ import numpy as np
 from .asset import Asset
 from .common.errors import ProgramError
 from .common.messages.reason import Reason
+from .kernels.series import compute_cos
 from .numerics.averaging import check_decay
 from .numerics.lr_schedule import Schedule
 from .rank_hooks import RankHooks
@@ -195,6 +196,8 @@ class Context:
         """
         length = self.steps if steps is None else steps
         schedule = Schedule(length, peak, warmup, decay, floor, cooldown, decay_steps, cooldown_floor)
+        if self._hooks.is_cpu_independent:
+            schedule = replace(schedule, cos=compute_cos)
         notes = schedule.list_notes(min(length, self.steps))  # skipped steps may account for a shorter schedule
         self._hooks.notes += [note for note in notes if note not in self._hooks.notes]
         return [schedule.compute_rate(step) for step in range(self.steps)]
@@ -590,6 +593,19 @@ class Context:
     def _select_decoding(self, head_size: int, scale: float) -> Any:
         """Return the operators of a rollout on Ascend. See workers/compute/operators/decoding.py."""
         return self._hooks.select_decoding(head_size, scale)
+
+    @property
+    def _can_select_kernels(self) -> bool:
+        """Whether the job's device, precision and execution mode allow the CPU kernels."""
+        return self._hooks.select_kernels is not None
+
+    def _select_kernels(self, version: int) -> Any:
+        """Return the recipe's CPU kernels, or None in the conformance check's reference, which must not share them."""
+        return self._hooks.select_kernels and self._hooks.select_kernels(version)
+
+    def _declare_cpu_independent(self) -> None:
+        """State that the recipe uses only the CPU kernels, and operators whose results IEEE 754 defines."""
+        self._hooks.is_cpu_independent = True
 
     def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
         """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""

@@ -35,6 +35,8 @@ class RankHooks:
     make_packed_attention: Callable[..., Any] = _require_rank
     select_operator: Callable[..., Any] = _require_rank
     select_decoding: Callable[..., Any] = _require_rank
+    select_kernels: Callable[..., Any] | None = None
+    """None unless the job computes in fp32 on CPUs, outside graph mode."""
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
     request_half_storage: Callable[..., None] = _require_rank
@@ -58,6 +60,8 @@ class RankHooks:
     """Messages from `build` that become job events."""
     numeric_class: dict[str, str] = field(default_factory=dict)
     """The choices of kernels during `build`, on which all ranks must agree."""
+    is_cpu_independent: bool = False
+    """Whether all of the program's arithmetic is bitwise identical on every CPU, for any number of threads."""
     data_marks: set[str] = field(default_factory=set)
     """How `build` read its data files, as additions to the digest of the job's data."""
     marked: list[tuple[Any, int]] = field(default_factory=list)

@@ -13,6 +13,7 @@ from tests.numerics.runs import train
 from tests.numerics.test_export import export
 from workers.common.local_spec import LocalFailed
 from workers.recipes.finetune.objectives.sft import list_padded_lengths, trim_padding
+from workers.recipes.finetune.settings import Params
 from workers.text.dataset import TextOptions, load_dataset
 
 pytestmark = pytest.mark.mindspore
@@ -72,7 +73,7 @@ def test_trimmed_padding_does_not_change_the_losses(tmp_path):
     assert len(losses[0]) == 8
     np.testing.assert_allclose(*losses, rtol=1e-4)
     samples = load_dataset([data], None, TextOptions(141, False, shrink=True))
-    lengths = list_padded_lengths(samples.counts)
+    lengths = list_padded_lengths(Params(), samples.counts)
     assert [trim_padding(lengths, [each])[0].shape[1] for each in samples.train] == [72, 72, 141, 141, 72, 72]
 
 

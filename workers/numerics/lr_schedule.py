@@ -9,11 +9,12 @@ from numbers import Real
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 
-DECAYS: Mapping[str, Callable[[float], float]] = {
-    "cosine": lambda progress: (1 + math.cos(math.pi * progress)) / 2,
-    "linear": lambda progress: 1 - progress,
-    "constant": lambda progress: 1.0,
-    "wsd": lambda progress: 1.0,  # its decay is the cooldown
+Cosine = Callable[[float], float]
+DECAYS: Mapping[str, Callable[[float, Cosine], float]] = {
+    "cosine": lambda progress, cos: (1 + cos(math.pi * progress)) / 2,
+    "linear": lambda progress, _: 1 - progress,
+    "constant": lambda *_: 1.0,
+    "wsd": lambda *_: 1.0,  # its decay is the cooldown
 }
 DECAYING = ("cosine", "linear")
 MAX_TAIL_SHARE = 0.01
@@ -32,6 +33,7 @@ class Schedule:
     cooldown: float = 0
     decay_steps: int | None = None
     cooldown_floor: float | None = None
+    cos: Cosine = math.cos
 
     def __post_init__(self) -> None:
         _check_arguments(self.peak, self.warmup, self.decay, self.floor)
@@ -94,7 +96,7 @@ class Schedule:
         start = self.cooldown_start
         if step < start or not self.cooldown_steps:
             return self._compute_base_rate(step)
-        factor = DECAYS["cosine"](min(1.0, (step - start) / self.cooldown_steps))
+        factor = DECAYS["cosine"](min(1.0, (step - start) / self.cooldown_steps), self.cos)
         return self.final_rate + (self._compute_base_rate(start) - self.final_rate) * factor
 
     def _compute_base_rate(self, step: int) -> float:
@@ -102,7 +104,7 @@ class Schedule:
             first = self.floor if self.decay == "wsd" else 0.0  # as in transformers
             return first + (self.peak - first) * step / self.warmup_steps
         progress = min(1.0, (step - self.warmup_steps) / self._decay_span)
-        return self.floor + (self.peak - self.floor) * DECAYS[self.decay](progress)
+        return self.floor + (self.peak - self.floor) * DECAYS[self.decay](progress, self.cos)
 
     @cached_property
     def _decay_span(self) -> int:

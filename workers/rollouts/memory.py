@@ -37,12 +37,13 @@ def measure_rollouts(rollouts: Rollouts, program: BlockProgram, global_batch: in
     products = (cell for cell in cells if isinstance(cell, GroupedLinear) and cell.is_fused)
     experts = (item for cell in products for item in cell.get_parameters())
     stacked = [item for item in experts if not trace.parameters[item.name].stack or get_storage(item).dtype != dtype]
+    converting = () if policy.head.cpu_kernels else cells  # the kernels read the stored type
     return RolloutCost(
         rows,
         frozenset(call.index for call in trace.calls if call.block in paths or call is trace.calls[-1]),
         caches,
         logits,
-        {item.name: item.size * itemsize for cell in cells for item in _list_converted(cell, dtype)},
+        {item.name: item.size * itemsize for cell in converting for item in _list_converted(cell, dtype)},
         {item.name: item.size * itemsize for item in stacked},
     )
 

@@ -17,13 +17,14 @@ from workers.compute.blocks.forward import call_in_precision
 from workers.compute.blocks.partitions import all_reduce_terms
 from workers.compute.blocks.tape import Variable
 from workers.compute.blocks.upcasting import call_upcast
-from workers.compute.cells.half_storage import has_half_storage, read_rows
+from workers.compute.cells.half_storage import get_storage, has_half_storage, read_rows
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import Value, convert, make_tensor, to_host, view_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.step import Step
 from workers.compute.operators.decoding import sample_logits
 from workers.compute.operators.grouped import GroupedLinear, copy_weights
+from workers.compute.operators.kernels.operators import KernelOperators
 from workers.compute.operators.tiles import ABT
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import LogitsPartition
@@ -44,6 +45,7 @@ class PolicyRunner(Runner):
 
     def __init__(self, engine: Step, executor: BlockExecutor, rollouts: Rollouts, poll: Callable[[], None]) -> None:
         self._is_on_cpu = is_cpu_target()
+        self._kernels: KernelOperators | None = rollouts.policy.head.cpu_kernels
         own: dict[type, Form] = {Sum: self._add_partitions, LogitsPartition: self._sample_partition}
         if not self._is_on_cpu:
             own |= {LogitsPartition: self._sample_on_device, GroupedLinear: _multiply_groups}
@@ -85,7 +87,7 @@ class PolicyRunner(Runner):
 
     def read_array(self, tensor: Tensor) -> Array:
         """See Runner.read_array."""
-        return read_weight(tensor)
+        return read_weight(tensor) if self._kernels is None else to_host(view_tensor(get_storage(tensor)))
 
     def _run_policy(self, ids: Array, cache: Any, noise: Noise, is_last: bool) -> Array | None:
         with suppress(StageEnd):
@@ -145,8 +147,16 @@ class PolicyRunner(Runner):
     def _sample_partition(self, cell: CellView, hidden: Any, noise: Noise) -> Any:
         """Return this partition's result in its own slot, and zeros in those of the others."""
         slots = np.zeros((len(self._sizes), 4, len(noise.tokens)), np.float32)
-        slots[self._begins.index(cell.begin)] = sample_partition(multiply(hidden, cell.weight), noise)
+        slots[self._begins.index(cell.begin)] = self._sample_on_host(hidden, cell.weight, noise)
         return slots
+
+    def _sample_on_host(self, hidden: Array, table: Array, noise: Noise) -> Array:
+        if self._kernels is None:
+            return sample_partition(multiply(hidden, table), noise)
+        [logits] = self._kernels.project(np.ascontiguousarray(hidden), self._kernels.Projection(table))
+        result = sample_partition(logits, noise)
+        result[2] = self._kernels.kernels.softmax(logits)  # the logsumexp that training computes
+        return result
 
     def _sample_on_device(self, cell: Any, hidden: Tensor, noise: Noise) -> Tensor:
         """See `_sample_partition`. The view keeps the cast of a float32 table."""

@@ -90,6 +90,8 @@ def _find_read_outside_calls(structure: Structure) -> set[int]:
 
 def call_upcast(cell: nn.Cell, call: Callable[[], Any]) -> Any:
     """Run a cell as Python, with values in its own half-stored weights. Some layers upcast only what they read."""
+    if getattr(type(cell), "_reads_stored_weights", False):  # as the CPU kernels do
+        return call()
     weights = [item for item in get_own_parameters(cell).values() if needs_upcast(item)]
     if not weights or isinstance(cell, TablePartition | GroupedLinear):
         return call()

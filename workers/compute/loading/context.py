@@ -13,14 +13,17 @@ from typing import Any
 import numpy as np
 from mindspore import nn
 
-from workers.common.errors import ProgramError, StorageError
+from workers import kernels
+from workers.common.errors import ProgramError, StorageError, UnfitNode
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
 from workers.compute.cells.half_storage import request_half_storage
 from workers.compute.cells.names import allow_renames, fix_names
+from workers.compute.device.arrays import LINK
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.transfer import configure_transfer
+from workers.compute.internals.thread_pools import stop_pool_spinning
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules, unload_vendored_libraries
@@ -34,6 +37,9 @@ from workers.data.mixture import create_mixture
 from workers.data.rollouts import create_rollouts
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
+from workers.kernels.bindings import Kernels
+from workers.kernels.library import load_library, select_target
+from workers.numerics.numeric_class import CPU_KERNELS
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
 from workers.text import loader
@@ -45,6 +51,8 @@ from workers.tokens.vocabulary import match_tokenizer
 from workers.weights.huggingface.extension import extend_model
 from workers.weights.pretrained.binding import bind_weight
 from workers.weights.pretrained.hub import ModelSource
+
+SLOW_TARGET = "x86_64"
 
 
 def load(entry: str, code: Path) -> Callable[[Context], Any]:
@@ -76,7 +84,23 @@ def seed_everything(seed: int) -> None:
     ms.set_seed(seed % (1 << 31))
 
 
-def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program, RankHooks]:
+def select_kernels(work: Work, operators: OperatorSelector, version: int) -> Any:
+    """Load the CPU kernels, and give them to the operators of `ctx`."""
+    from ..operators.kernels.operators import KernelOperators  # older versions of MindSpore cannot import it
+
+    if version != kernels.VERSION:
+        raise ProgramError(Reason.of("kernel_version_unknown", version=version, most=kernels.VERSION))
+    stop_pool_spinning()  # no graph will run
+    operators.cpu_kernels = KernelOperators(Kernels(load_library(), work.threads))
+    operators.numeric_class[CPU_KERNELS] = str(version)
+    if select_target() == SLOW_TARGET:
+        operators.notes.append(Reason.of("kernels_without_fma"))
+    return operators.cpu_kernels
+
+
+def call_build(
+    work: Work, make_sum: Callable[[Sequence[Any]], Any], *, is_reference: bool = False
+) -> tuple[Program, RankHooks]:
     """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
     entry = work.entry
     code = Path(work.code)
@@ -114,6 +138,9 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         load_teacher=partial(load_teacher, models),
     )
     configure_transfer()
+    is_host_fp32 = work.device == "cpu" and work.precision.compute == "fp32" and not LINK.is_copying
+    if is_host_fp32 and work.execution != "graph":
+        hooks.select_kernels = (lambda version: None) if is_reference else partial(select_kernels, work, operators)
     install_seeding(hooks.aside)
     seed_transforms()
     seed_everything(work.seed)  # the module may sample when it is imported
@@ -123,7 +150,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         program = function(Context(work.seed, work.params, code, hooks, work.shards * work.shard_batch))
     except SystemExit as error:
         raise ProgramError(Reason.of("refused_exit", entry=entry, status=repr(error.code))) from error
-    except StorageError:
+    except (StorageError, UnfitNode):
         raise  # not the program's fault
     except Exception as error:
         raise_if_fault(error)

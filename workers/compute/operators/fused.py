@@ -5,7 +5,7 @@ The choice is part of the numeric class, so a rank that chooses differently is r
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import mindspore as ms
 import numpy as np
@@ -20,6 +20,9 @@ from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.runtime import discard_tape
 from workers.numerics.state import Array
+
+if TYPE_CHECKING:
+    from workers.compute.operators.kernels.operators import KernelOperators
 
 Operator = Callable[..., Any]
 """Returns a tensor, or a tuple of tensors."""
@@ -57,6 +60,8 @@ class OperatorSelector:
         self.dtype = COMPUTE_DTYPES[compute]
         self.notes: list[str] = []
         self.numeric_class: dict[str, str] = {}
+        self.cpu_kernels: KernelOperators | None = None
+        """Set if the recipe has selected them. The cells and optimizers that `ctx` creates then use them too."""
         self._is_fused: dict[FusedOperator, bool] = {}
         self._summary = NOTHING
 

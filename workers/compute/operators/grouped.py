@@ -64,6 +64,7 @@ class GroupedLinear(TiledOperator):
         self.dtype = ms.float32 if is_cpu_target() else selector.dtype
         fits_kernel = len(weights) <= MAX_FUSED_GROUPS and max(weights[0].shape) <= MAX_FUSED_WIDTH
         self.is_fused = fits_kernel and selector.accepts(GROUPED_MATMUL)
+        self.cpu_kernels = selector.cpu_kernels
         self.frozen_product = FusedFrozenProduct() if self.is_fused else FrozenProduct()
         self.trained_product = FusedTrainedProduct() if self.is_fused else TrainedProduct()
 
@@ -74,6 +75,8 @@ class GroupedLinear(TiledOperator):
         if isinstance(sizes, Tensor) and not self.is_fused:
             sizes = read_tensor(sizes).tolist()
         _check_sizes(x.shape, sizes, weights)
+        if self.cpu_kernels:
+            return self.cpu_kernels.project_groups(x, weights, sizes)
         is_empty = not (len(x) if isinstance(sizes, Tensor) else any(sizes))
         if is_empty:
             return ops.zeros((x.shape[0], weights[0].shape[0]), result_type)

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, partial
 from numbers import Real
 from typing import Any
 
@@ -20,11 +20,14 @@ from workers.compute.operators.fused import OperatorSelector
 from workers.compute.optimizers.adamw_kernels import (
     FUSED_ADAMW,
     Kernel,
+    create_cpu_kernel,
     create_fused_kernel,
     create_host_kernel,
     create_portable_kernel,
 )
 from workers.compute.optimizers.rate_tables import RateWindow
+from workers.kernels.bindings import Kernels
+from workers.kernels.series import compute_power
 from workers.numerics.state import Array
 
 _adam = ops.Adam()
@@ -50,6 +53,7 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         self.eps = Tensor(float(eps), ms.float32)
         self.zero = Tensor(0.0, ms.float32)
         self.is_fused = False
+        self.cpu_kernels: Kernels | None = None
         self._rate_window = RateWindow()
         self.exp_avg = self.parameters.clone("exp_avg", "zeros")
         self.exp_avg_sq = self.parameters.clone("exp_avg_sq", "zeros")
@@ -94,14 +98,18 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         completed, (beta1, beta2, eps, *values) = self._evaluate([self.beta1, self.beta2, self.eps, *rates, *decays])
         view_tensor(self.global_step)[...] = completed + 1
         step = completed.item() + 1
-        root = math.sqrt(1 - beta2**step)
+        power = pow if self.cpu_kernels is None else compute_power
+        root = math.sqrt(1 - power(beta2, step))
+        bias = 1 - power(beta1, step)
         create_kernel = cache(self._select_kernel())
         rows = zip(self.parameters, self.exp_avg, self.exp_avg_sq, gradients, strict=True)
         for tensors, rate, decay in zip(rows, values[:count], values[count:], strict=True):
-            coefficients = Coefficients(rate * root / (1 - beta1**step), beta1, beta2, eps * root, 1 - rate * decay)
+            coefficients = Coefficients(rate * root / bias, beta1, beta2, eps * root, 1 - rate * decay)
             create_kernel(coefficients)(*tensors)
 
     def _select_kernel(self) -> Callable[[Coefficients], Kernel]:
+        if self.cpu_kernels is not None:
+            return partial(create_cpu_kernel, self.cpu_kernels)
         if not LINK.is_copying and load_kernel() is not None:
             return create_host_kernel
         return create_fused_kernel if self.is_fused else create_portable_kernel
@@ -123,6 +131,7 @@ def create_adamw(operators: OperatorSelector, *arguments: Any) -> AdamW:
     """Return an AdamW that uses the fused kernel if the startup comparison accepts it."""
     optimizer = AdamW(*arguments)
     optimizer.is_fused = operators.accepts(FUSED_ADAMW)
+    optimizer.cpu_kernels = operators.cpu_kernels.kernels if operators.cpu_kernels else None
     return optimizer
 
 

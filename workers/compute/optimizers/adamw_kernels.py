@@ -11,6 +11,7 @@ from mindspore import Tensor, ops
 from workers.compute.device.arrays import copy_tensor, upload, view_tensor
 from workers.compute.internals.adam_kernel import Coefficients, update_in_place
 from workers.compute.operators.fused import LONG_ROWS, Case, FusedOperator
+from workers.kernels.bindings import Kernels
 
 Kernel = Callable[[Tensor, Tensor, Tensor, Tensor], None]
 """Updates a weight and its two moments, given these and the gradient."""
@@ -30,6 +31,17 @@ def create_host_kernel(coefficients: Coefficients) -> Kernel:
     def update(weight: Tensor, mean: Tensor, square: Tensor, gradient: Tensor) -> None:
         values = np.asarray(gradient.asnumpy(), order="C")
         update_in_place(weight.asnumpy(), mean.asnumpy(), square.asnumpy(), values, coefficients)
+
+    return update
+
+
+def create_cpu_kernel(kernels: Kernels, coefficients: Coefficients) -> Kernel:
+    """Return the update that is bitwise identical on every CPU."""
+    factors = astuple(coefficients)
+
+    def update(weight: Tensor, mean: Tensor, square: Tensor, gradient: Tensor) -> None:
+        state = weight.asnumpy(), mean.asnumpy(), square.asnumpy()
+        kernels.adamw(state, np.asarray(gradient.asnumpy(), order="C"), factors)
 
     return update
 

@@ -164,11 +164,13 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         if not (isinstance(z_loss, int | float | np.number) and 0 <= z_loss < math.inf):
             raise ProgramError(Reason.of("vocabulary_z_loss", value=repr(z_loss)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
-        self.chunked = _create_chunked(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size, operators)
+        self.cpu_kernels = operators and operators.cpu_kernels
+        size = DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size
+        self.chunked = self.cpu_kernels or _create_chunked(size, operators)
         self.ignore_index = ignore_index
         self.reduction = reduction
         self.z_loss = float(z_loss)
-        self.is_chunked = chunk_size is not None or not is_cpu_target()
+        self.is_chunked = chunk_size is not None or not is_cpu_target() or self.cpu_kernels is not None
         self.max_rows = max(table.shape[0] for table in tables)
 
     def construct(self, hidden: Tensor, labels: Tensor) -> Any:
@@ -180,13 +182,18 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         is_chunked = self.is_chunked or hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS
         columns = self.partitions(hidden, labels * counted, *((counted, self.chunked) if is_chunked else ()))
         weights = _cast(counted, ms.float32)
-        logsumexps = ops.logsumexp(columns[:, :-1], 1, True)
+        if self.cpu_kernels is None:
+            logsumexps = ops.logsumexp(columns[:, :-1], 1, True)
+        else:
+            logsumexps = self.cpu_kernels.logsumexp(columns[:, :-1])
         losses = logsumexps - columns[:, -1:]
         if self.z_loss:  # adds exactly zero, with the gradient of z_loss × logsumexp²
             fixed = ops.stop_gradient(logsumexps)
             losses = losses + (logsumexps - fixed) * (fixed * (2 * self.z_loss))
         losses = losses * weights
-        return losses.reshape(shape) if self.reduction == "none" else (losses.sum(), weights.sum())
+        if self.reduction == "none":
+            return losses.reshape(shape)
+        return losses.sum() if self.cpu_kernels is None else self.cpu_kernels.sum(losses), weights.sum()
 
 
 def _create_chunked(chunk_size: int, operators: OperatorSelector | None) -> nn.Cell:

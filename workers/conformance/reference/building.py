@@ -45,7 +45,7 @@ def build_program(request: ReferenceRequest) -> tuple[Program, RankHooks]:
     mode = _configure_mindspore(is_graph=request.method == "graph")
     # The job's own initialization, because `build` may derive constants and samples from the global generators.
     with nullcontext() if request.work.execution == "graph" else defer_initialization():
-        program, hooks = call_build(request.work, PlainSum)
+        program, hooks = call_build(request.work, PlainSum, is_reference=True)
     reset_modes(mode)
     return program, hooks
 

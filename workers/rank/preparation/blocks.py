@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+from msgspec.structs import replace as replace_fields
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
@@ -70,7 +71,10 @@ class BlockPartitioner:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
         gc.freeze()  # MindSpore's compiler allocates enough objects to trigger full collections
         self.loaded.notes.extend(settle_modes(get_root_cells(self.loaded.program)))
-        self.program = BlockProgram(self.loaded.program, work)
+        is_compiled = self.loaded.hooks.operators.cpu_kernels is None  # a graph cannot call the CPU kernels
+        self.program = BlockProgram(
+            self.loaded.program, work if is_compiled else replace_fields(work, execution="eager")
+        )
         state = self.program.blocks.structure.state
         with STARTUP.track("checking"), self.loaded.hooks.aside(), state.reusing_snapshots():
             self._trace_training()

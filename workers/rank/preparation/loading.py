@@ -53,7 +53,7 @@ from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.data.rollouts import Rollouts, check_monitor
 from workers.numerics.averaging import describe_average
-from workers.numerics.numeric_class import REPEATED_CELL
+from workers.numerics.numeric_class import REPEATED_CELL, generalize_cpu
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.program import Program
@@ -91,7 +91,10 @@ class LoadedProgram:
         properties["data"] = ", ".join([properties["data"], *sorted(self.hooks.data_marks)])
         if path := find_noted_repeat(get_root_cells(self.program)):
             properties[REPEATED_CELL] = path
-        return {**properties, "mode": self.work.execution, **self.device, **self.hooks.numeric_class}
+        properties |= {"mode": self.work.execution, **self.device, **self.hooks.numeric_class}
+        # A simulated accelerator keeps its name, from which the controller reads the job's kind of device.
+        runs_on_any_cpu = self.hooks.is_cpu_independent and self.work.device == "cpu"
+        return generalize_cpu(properties) if runs_on_any_cpu else properties
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
 from .models.backend import Backend
 from .models.backends import select_backend
+from .models.backends.kernels import is_cpu_independent
 from .models.config import PREDICTION_LAYERS, select_prediction_weight
 from .models.family import Family
 from .models.flops import count_flops_per_token
@@ -46,6 +47,8 @@ class Setup:
 def build(ctx: "Context") -> Any:
     """Return a program that pretrains or fine-tunes a model, in full or with LoRA."""
     params = read_params(ctx.params)
+    if params.kernels and not ctx._can_select_kernels:  # a clone may have another device or precision
+        params = replace(params, kernels=0)
     objective = None if params.is_pretraining else select_objective(params)
     base = fetch_base(ctx, params)
     if params.adapter and ctx.params.get("lora_dropout") is None:
@@ -56,6 +59,8 @@ def build(ctx: "Context") -> Any:
     else:
         setup = prepare_pretraining(backend, params, base)
     config = setup.root.config
+    if params.kernels and is_cpu_independent(config, params):
+        ctx._declare_cpu_independent()
     backend.reduce_activations(setup.training["network"])
     return ctx.Program(
         **add_load_balancing(backend, config.experts, params, setup.training),

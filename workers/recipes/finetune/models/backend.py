@@ -8,7 +8,7 @@ from mindspore import Parameter, Tensor, nn
 
 from ..settings import Params
 from .config import Config, ExpertsConfig
-from .layers import Normalize, RotaryTables
+from .layers import MLP, Attention, Normalize, RotaryTables
 from .linear import Linear, LoRA
 from .rope_tables import create_rotary_tables
 
@@ -28,6 +28,8 @@ class Backend(ABC):
     """Whether the layers run uncompiled."""
     library: Any
     """`mindspore.ops` or `mindspore.mint`, for the functions that both have, such as `cat` and `split`."""
+    attention_class = Attention
+    mlp_class = MLP
 
     def __init__(self, ctx: "Context") -> None:
         self.ctx = ctx

@@ -14,7 +14,7 @@ from mindspore.common.initializer import Normal, initializer
 from ..settings import Params
 from .backend import Backend
 from .config import Config, select_lora_targets
-from .layers import MLP, RMSNorm
+from .layers import RMSNorm
 from .linear import Linear, LoRA
 
 # The axis along which a weight of shape (outputs, inputs) is partitioned.
@@ -252,5 +252,7 @@ def create_mlp(scope: Scope, width: int) -> TensorParallel:
     else:
         halves = [scope.create_linear(name, widths, COLUMN_PARALLEL) for name in ("gate_proj", "up_proj")]
     projections = zip(*halves, scope.create_linear("down_proj", widths, ROW_PARALLEL), strict=True)
-    partitions = [MLP(each, scope.backend.create_gate(scope.config.activation)) for each in projections]
+    partitions = [
+        scope.backend.mlp_class(each, scope.backend.create_gate(scope.config.activation)) for each in projections
+    ]
     return TensorParallel(scope, partitions)

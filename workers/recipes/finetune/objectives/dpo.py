@@ -27,7 +27,7 @@ class Preference(Objective):
         """Minimize the mean loss of the pairs."""
         from .dpo_cells import METRICS, PairedNetwork, PreferenceLoss, PreferenceMetrics  # only a rank loads MindSpore
 
-        lengths = list_padded_lengths(data.counts, sequences=2)
+        lengths = list_padded_lengths(self.params, data.counts, sequences=2)
         network = model.create_network(lengths)
         reference = model.create_reference()
         heads = [create_loss(ctx, self.params, each.head, lengths, "none") for each in (model, reference)]

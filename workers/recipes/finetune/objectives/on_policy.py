@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from ..options import require
 from ..settings import LOSS_CHUNK_SIZE, Params, select_data_options, split_reward
 from .objective import Model, Objective
-from .sft import MIN_PADDED_LENGTH, count_tokens
+from .sft import MIN_PADDED_LENGTH, count_tokens, list_close_lengths
 
 if TYPE_CHECKING:
     from muster import Context
@@ -42,7 +42,8 @@ class OnPolicy(Objective):
         from .policy import Policy, PolicyNetwork  # only a rank loads MindSpore
 
         params = self.params
-        lengths = list_lengths(data.counts.length + params.max_completion_length)
+        longest = data.counts.length + params.max_completion_length
+        lengths = list_close_lengths(longest) if params.kernels else list_lengths(longest)
         decoder = model.create_network(lengths)
         reference = self.create_reference(ctx, model)
         head = create_head(ctx, model)

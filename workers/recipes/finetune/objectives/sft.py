@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..settings import create_loss, select_data_options
+from ..settings import Params, create_loss, select_data_options
 from .objective import Model, Objective
 
 if TYPE_CHECKING:
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 MIN_PACKED_STEPS = 100
 """By default, data is packed only if an epoch then has about this many steps."""
 MIN_PADDED_LENGTH = 64
+MIN_CLOSE_LENGTH = 32
 
 
 class Supervised(Objective):
@@ -27,7 +28,7 @@ class Supervised(Objective):
 
     def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
         """Minimize the mean cross-entropy of the trained tokens."""
-        lengths = list_padded_lengths(data.counts) if self.params.pack is None else [data.counts.length]
+        lengths = list_padded_lengths(self.params, data.counts) if self.params.pack is None else [data.counts.length]
         return describe_batches(data, lengths) | {
             "loss": create_loss(ctx, self.params, model.head, lengths),
             "network": model.create_network(lengths),
@@ -49,15 +50,25 @@ def count_tokens(ids: Any, positions: Any, labels: Any) -> int:
     return int((positions > 0).sum() + (positions == 1).sum())
 
 
-def list_padded_lengths(counts: Any, sequences: int = 1) -> list[int]:
+def list_padded_lengths(params: Params, counts: Any, sequences: int = 1) -> list[int]:
     """Return the lengths of micro-batches. If small data is not packed, one long record must not slow down the rest."""
     lengths = [counts.length]
     is_unpacked = counts.train_samples + counts.validation_samples == counts.documents
+    if is_unpacked and params.kernels:
+        return list_close_lengths(counts.length)
     is_mostly_padding = 2 * counts.tokens < counts.documents * sequences * counts.length
     if is_unpacked and is_mostly_padding:
         while (half := 8 * math.ceil(lengths[0] / 16)) >= MIN_PADDED_LENGTH:  # rounded up to a multiple of 8
             lengths.insert(0, half)
     return lengths
+
+
+def list_close_lengths(longest: int) -> list[int]:
+    """Return eight lengths per doubling, for layers that are not compiled. MindSpore caches kernels for each shape."""
+    lengths = [MIN_CLOSE_LENGTH]
+    while lengths[-1] < longest:
+        lengths.append(lengths[-1] + (1 << lengths[-1].bit_length() >> 4))
+    return [*lengths[:-1], longest]
 
 
 def trim_padding(lengths: Sequence[int], samples: Sequence[Any]) -> tuple[Any, ...]:

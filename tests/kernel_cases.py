@@ -1,0 +1,195 @@
+"""Each CPU kernel on odd shapes, beside its definition in float64. `python -m tests.kernel_cases` checks all of them,
+and prints a digest of their results. It needs only NumPy, so it also runs under AddressSanitizer and on aarch64.
+"""
+
+import ctypes
+import hashlib
+import json
+import sys
+
+import numpy as np
+
+from workers.kernels.bindings import Attention, Kernels
+from workers.kernels.library import load_library
+from workers.kernels.series import compute_cos, compute_cos_sin, compute_power
+
+TOLERANCE = 3e-6
+"""Of the largest error, relative to the largest value of a result."""
+GELU = 1.5957691216057308, 0.07135481627260025
+
+
+def draw(rng, *shape, scale=1.0):
+    """Uniform numbers have the same bits on every CPU."""
+    return ((rng.random(shape) - 0.5) * 2 * scale).astype(np.float32)
+
+
+def empty(*shape):
+    return np.full(shape, np.nan, np.float32)
+
+
+def store_as(values, kind):
+    """Return the stored array, and its values."""
+    if kind == "bfloat16":
+        bits = (values.view(np.uint32) >> 16).astype(np.uint16)
+        return bits, (bits.astype(np.uint32) << 16).view(np.float32).astype(float)
+    return values.astype(kind), values.astype(kind).astype(float)
+
+
+def multiply(kernels, rng):
+    shapes = [(1, 1, 1), (0, 3, 2), (3, 0, 2), (2, 3, 0), (7, 5, 3), (13, 33, 17), (25, 64, 385), (5, 700, 97)]
+    for m, n, k in [*shapes, (277, 71, 801), *((rows, 37, 35) for rows in range(2, 13))]:
+        for kind in "float32", "bfloat16", "float16":
+            a = draw(rng, m, k)
+            stored, b = store_as(draw(rng, k, n, scale=0.01), kind)  # with subnormals in float16
+            layouts = np.asfortranarray, np.ascontiguousarray, lambda x: x.repeat(2, 1)[:, ::2]
+            for left, right in (0, 0), (0, 1), (1, 0), (1, 1), (2, 2):
+                out = empty(m, n)
+                kernels.matmul(layouts[left](a), layouts[right](stored), out)
+                yield out, a @ b
+            wide = draw(rng, m, n + 3)
+            expected = wide.astype(float)
+            expected[:, 1:-2] += a @ b
+            kernels.matmul(a, stored, wide[:, 1:-2], adds=True)
+            yield wide, expected
+
+
+def compute_softmax(x):
+    weights = np.exp(x - x.max(-1, keepdims=True))
+    return weights / weights.sum(-1, keepdims=True)
+
+
+def attend_in_float64(attention, inputs, d_out):
+    """Return the outputs, and the gradients of the queries, keys and values."""
+    q, k, v, d = (x.astype(float).reshape(len(x), -1, attention.head_size) for x in (*inputs, d_out))
+    results = [np.zeros_like(x) for x in (q, q, k, v)]
+    for first, count, first_key, keys in attention.documents:
+        distances = np.arange(keys - count, keys)[:, None] - np.arange(keys)
+        is_hidden = (distances < 0) | (distances >= (attention.window or keys))
+        for head in range(q.shape[1]):
+            own = slice(first, first + count), head
+            seen = slice(first_key, first_key + keys), head * k.shape[1] // q.shape[1]
+            p = compute_softmax(np.where(is_hidden, -np.inf, q[own] @ k[seen].T * attention.scale))
+            d_p = d[own] @ v[seen].T
+            d_scores = p * (d_p - (p * d_p).sum(1, keepdims=True)) * attention.scale
+            results[0][own] = p @ v[seen]
+            results[1][own] = d_scores @ k[seen]
+            results[2][seen] += d_scores.T @ q[own]
+            results[3][seen] += p.T @ d[own]
+    return [each.reshape(len(each), -1) for each in results]
+
+
+def attend(kernels, rng):
+    packed = [(0, 1, 0, 1), (1, 17, 1, 17), (18, 99, 18, 99)]
+    cached = [(0, 1, 3, 20), (1, 3, 30, 401)]
+    long = [(0, 530, 0, 530)]
+    for documents, heads, groups, size, window in (
+        (packed, 6, 2, 5, None),
+        (packed, 1, 1, 33, 7),
+        (cached, 4, 2, 16, 9),
+        (long, 2, 2, 18, 70),
+        (long, 4, 2, 18, None),
+    ):
+        first, count, first_key, keys = documents[-1]
+        attention = Attention(np.array(documents), size, 0.7, window)
+        inputs = [draw(rng, first + count, heads * size), *(draw(rng, first_key + keys, groups * size) for _ in "kv")]
+        d_out = draw(rng, *inputs[0].shape)
+        out, *gradients = (empty(*x.shape) for x in (inputs[0], *inputs))
+        kernels.attend(attention, inputs, out)
+        kernels.differentiate_attention(attention, inputs, d_out, gradients)
+        yield from zip((out, *gradients), attend_in_float64(attention, inputs, d_out), strict=True)
+
+
+def normalize(kernels, rng):
+    for rows, width in (1, 3), (5, 17), (390, 31), (3, 1201):
+        x, d_y, weight = draw(rng, rows, width, scale=9), draw(rng, rows, width), draw(rng, width)
+        y, d_x = empty(rows, width), empty(rows, width)
+        kernels.rms_norm(x, weight, 0.25, y)
+        d_weight = kernels.differentiate_rms_norm(x, weight, 0.25, d_y, d_x, is_trained=True)
+        scale = ((x.astype(float) ** 2).mean(1, keepdims=True) + 0.25) ** -0.5
+        unit = x * scale
+        yield y, unit * weight
+        yield d_x, (d_y * weight - unit * (d_y * weight * unit).mean(1, keepdims=True)) * scale
+        yield d_weight, (d_y * unit).sum(0)
+
+
+def rotate(kernels, rng):
+    for size, pairs in (2, 1), (7, 2), (70, 35), (64, 32):
+        angles = np.outer(np.arange(0, 90_000, 999), rng.random(pairs))
+        table = np.stack(compute_cos_sin(angles), 1).astype(np.float32)
+        positions = rng.integers(len(table), size=5)
+        x = draw(rng, 5, 3, size)
+        for is_interleaved, is_inverse in (False, False), (True, False), (False, True), (True, True):
+            out = empty(*x.shape)
+            kernels.rotate(x, table, positions, out, is_interleaved=is_interleaved, is_inverse=is_inverse)
+            real, imaginary = (
+                np.arange(2 * pairs).reshape(pairs, 2).T if is_interleaved else np.arange(2 * pairs).reshape(2, pairs)
+            )
+            turned = (x[..., real] + 1j * x[..., imaginary]) * np.exp(
+                (-1j if is_inverse else 1j) * angles[positions, None]
+            )
+            expected = x.astype(float)
+            expected[..., real] = turned.real
+            expected[..., imaginary] = turned.imag
+            yield out, expected
+
+
+def gate(kernels, rng):
+    for count, scale in (1, 1), (67, 4), (1001, 150):
+        g, up, d_y = draw(rng, count, scale=scale), draw(rng, count), draw(rng, count)
+        x = g.astype(float)
+        for (a, b), share in (
+            ((1, 0), 1 / (1 + np.exp(-x))),
+            (GELU, (1 + np.tanh((2 / np.pi) ** 0.5 * (x + 0.044715 * x**3))) / 2),
+        ):
+            y, *gradients = (empty(count) for _ in range(3))
+            kernels.gate(g, up, (a, b), y)
+            kernels.differentiate_gate(g, up, (a, b), d_y, gradients)
+            yield y, x * share * up
+            yield gradients[0], d_y * up * (share + x * share * (1 - share) * (a + 3 * b * x * x))
+            yield gradients[1], d_y * x * share
+
+
+def softmax(kernels, rng):
+    for rows, width, scale in (1, 1, 1), (3, 15, 90), (2, 385, 5), (2, 50_001, 12):
+        logits, factors = draw(rng, rows, width, scale=scale), draw(rng, rows)
+        weights = logits.copy()
+        logsumexps = kernels.softmax(weights)
+        yield weights, compute_softmax(logits.astype(float))
+        yield logsumexps, np.logaddexp.reduce(logits.astype(float), 1)
+        expected = np.exp(logits.astype(float) - logsumexps[:, None]) * factors[:, None]
+        kernels.scale_softmax(logits, logsumexps, factors)
+        yield logits, expected
+
+
+def update(kernels, rng):
+    for count in 1, 67:
+        state = [draw(rng, count), np.zeros(count, np.float32), np.zeros(count, np.float32)]
+        weight, mean, square = (x.astype(float) for x in state)
+        for step in range(1, 4):
+            gradient = draw(rng, count)
+            root = np.sqrt(1 - compute_power(0.875, step))
+            rate = 0.1 * (2 + compute_cos(step))
+            kernels.adamw(state, gradient, (rate * root / (1 - 0.75**step), 0.75, 0.875, 1e-3 * root, 0.99))
+            mean = 0.75 * mean + 0.25 * gradient
+            square = 0.875 * square + 0.125 * gradient.astype(float) ** 2
+            change = mean / (1 - 0.75**step) / (np.sqrt(square / (1 - 0.875**step)) + 1e-3)
+            weight = 0.99 * weight - 0.1 * (2 + np.cos(step)) * change
+        yield from zip(state, (weight, mean, square), strict=True)
+
+
+CASES = {case.__name__: case for case in (multiply, attend, normalize, rotate, gate, softmax, update)}
+
+
+def check_case(name, kernels):
+    """Compare a kernel's results with float64, and return their digest."""
+    digest = hashlib.sha256()
+    for found, expected in CASES[name](kernels, np.random.default_rng(0)):
+        limit = TOLERANCE * np.abs(expected).max(initial=0)
+        np.testing.assert_allclose(found, expected, rtol=0, atol=limit, equal_nan=False, err_msg=name)
+        digest.update(found.tobytes())
+    return digest.hexdigest()[:16]
+
+
+if __name__ == "__main__":
+    library = ctypes.CDLL(sys.argv[1]) if sys.argv[1:] else load_library()
+    sys.stdout.write(json.dumps({name: check_case(name, Kernels(library)) for name in CASES}))

@@ -1,0 +1,76 @@
+"""The operators that a recipe gets. They take tensors in training, and NumPy arrays in decoding, with equal results."""
+
+import math
+from collections.abc import Sequence
+from itertools import chain
+
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.kernels.arrays import Array
+from workers.kernels.bindings import GateFactors, Kernels
+from workers.kernels.series import compute_cos_sin
+
+from .head import Logits, LogSumExp, Total
+from .layers import Gate, Heads, RMSNorm
+from .products import GroupedProduct, Linear, Projection
+from .tape import Value, read
+
+GELU_A = math.sqrt(8 / math.pi)
+GATES: dict[str, GateFactors] = {"silu": (1.0, 0.0), "gelu_pytorch_tanh": (GELU_A, 0.044715 * GELU_A)}
+"""By transformers' name of the activation."""
+
+
+class KernelOperators:
+    """Stored jobs bundle a recipe that calls these methods, so their arguments and results must not change."""
+
+    Projection = Projection
+
+    def __init__(self, kernels: Kernels) -> None:
+        self.kernels = kernels
+        self._rotations: dict[tuple[bytes, int, float], Array] = {}
+
+    def project(self, x: Value, *projections: Projection) -> tuple[Value, ...]:
+        """Return each projection of x. A half-stored weight is read in 16 bits."""
+        return Linear(self.kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
+
+    def project_groups(self, x: Value, weights: Sequence[Value], sizes: Sequence[int]) -> Value:
+        """See Context.GroupedLinear."""
+        return GroupedProduct(self.kernels, weights, sizes).apply(x, *weights)
+
+    def rms_norm(self, x: Value, weight: Value, eps: float) -> Value:
+        """Divide each row by its root mean square, and multiply it by `weight`."""
+        return RMSNorm(self.kernels, weight, eps).apply(x, weight)
+
+    def gate(self, activation: str, gate: Value, up: Value) -> Value:
+        """Return the activation of `gate`, times `up`."""
+        return Gate(self.kernels, GATES[activation]).apply(gate, up)
+
+    def create_rotations(self, frequencies: Array, length: int, factor: float) -> Array:
+        """Return the table of RoPE. The frequencies are rounded to float32, which hides the C library's last bits."""
+        rounded = frequencies.astype(np.float32)
+        key = rounded.tobytes(), length, factor
+        if key not in self._rotations:  # the layers share it
+            angles = np.outer(np.arange(length, dtype=np.float64), rounded)
+            self._rotations[key] = (np.stack(compute_cos_sin(angles), 1) * np.float32(factor)).astype(np.float32)
+        return self._rotations[key]
+
+    def create_heads(
+        self, size: int, scale: float, window: int | None, rotations: Array, *, is_interleaved: bool
+    ) -> Heads:
+        """Return the attention of one layer."""
+        return Heads(self.kernels, size, scale, window, rotations, is_interleaved)
+
+    def reduce(self, hidden: Tensor, table: Parameter, rows: Tensor, counted: Tensor) -> Sequence[Tensor]:
+        """See ChunkedLogits.reduce."""
+        labels = np.where(read(counted), read(rows), -1).ravel()
+        columns = Logits(self.kernels, table, labels).apply(hidden, table)
+        return columns[:, :1], columns[:, 1:]
+
+    def logsumexp(self, x: Tensor) -> Tensor:
+        """Return a column with the logsumexp of each row."""
+        return LogSumExp(self.kernels).apply(x)
+
+    def sum(self, x: Tensor) -> Tensor:
+        """Return the sum of all elements."""
+        return Total().apply(x)

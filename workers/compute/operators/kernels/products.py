@@ -1,0 +1,153 @@
+"""Projections: x Wᵀ with a bias and a LoRA adapter, and with one weight for each group of rows."""
+
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import numpy as np
+from mindspore import Tensor
+
+from workers.kernels.arrays import Array
+from workers.kernels.bindings import Kernels
+from workers.numerics.reduction import combine
+
+from .tape import SAMPLES, Gradients, Operation, Value, allocate, read
+
+
+class Projection(NamedTuple):
+    """x Wᵀ + bias + scale × B A x. Only the weight is required."""
+
+    weight: Value
+    bias: Value = None
+    a: Value = None
+    b: Value = None
+    dropped: Value = None
+    """The adapter's input, if dropout has changed it."""
+    scale: float = 1.0
+
+
+FIELDS = len(Projection._fields)
+
+
+def multiply(kernels: Kernels, a: Array, b: Array, like: Value) -> tuple[Value, Array]:
+    """Return a @ b, and its memory, which is valid only while the product exists."""
+    product, memory = allocate((len(a), b.shape[1]), like)
+    kernels.matmul(a, b, memory)
+    return product, memory
+
+
+class Linear(Operation):
+    """Projects one input in several ways. Its inputs are x, and the fields of each `Projection`."""
+
+    def __init__(self, kernels: Kernels, projections: Sequence[Projection]) -> None:
+        self._kernels = kernels
+        self._projections = projections
+        self._samples = SAMPLES.get()
+
+    def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
+        """See Operation.forward. It saves x if a weight's gradient needs that, and each adapter's A x."""
+        x = inputs[0]
+        values = read(x)
+        outputs = []
+        saved = [x if any(self.wanted[1:]) else None]
+        for each in self._projections:
+            y, memory = multiply(self._kernels, values, read(each.weight).T, x)
+            outputs.append(y)
+            if each.bias is not None:
+                memory += read(each.bias)
+            saved.append(None if each.a is None else self._add_update(each, values, memory, x))
+        return tuple(outputs), saved
+
+    def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
+        """See Operation.backward."""
+        kernels = self._kernels
+        x, *reduced = saved
+        like = gradients[0]
+        shape = len(read(like)), self._projections[0].weight.shape[1]
+        d_x, memory = allocate(shape, like) if self.wanted[0] else (None, None)
+        results = [d_x]
+        for index, (each, d_y) in enumerate(zip(self._projections, map(read, gradients), strict=True)):
+            wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
+            if memory is not None:
+                kernels.matmul(d_y, read(each.weight), memory, adds=index > 0)
+            d_weight = multiply(kernels, d_y.T, read(x), like)[0] if wanted.weight else None
+            d_bias = self._add_rows(d_y, like) if wanted.bias else None
+            adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
+            results += Projection(d_weight, d_bias, *adapter, scale=None)  # type: ignore[arg-type,misc]
+        return results
+
+    def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:
+        """Add the adapter's update to y, and return its scaled A x."""
+        source = x if projection.dropped is None else read(projection.dropped)
+        reduced, memory = multiply(self._kernels, source, read(projection.a).T, like)
+        memory *= np.float32(projection.scale)
+        self._kernels.matmul(memory, read(projection.b).T, y, adds=True)
+        return reduced
+
+    def _differentiate_update(  # noqa: PLR0913
+        self, projection: Projection, wanted: Projection, d_y: Array, d_x: Array | None, x: Tensor, reduced: Tensor
+    ) -> Gradients:
+        """Return the gradients of A, B and the input after dropout. Without dropout, add to `d_x`."""
+        a = read(projection.a)
+        source = x if projection.dropped is None else projection.dropped
+        d_reduced = multiply(self._kernels, d_y, read(projection.b), None)[1]
+        d_reduced *= np.float32(projection.scale)
+        if projection.dropped is None and d_x is not None:
+            self._kernels.matmul(d_reduced, a, d_x, adds=True)
+        return (
+            self._add_samples(d_reduced, read(source), reduced) if wanted.a else None,
+            self._add_samples(d_y, read(reduced), reduced) if wanted.b else None,
+            multiply(self._kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
+        )
+
+    def _add_rows(self, x: Array, like: Tensor) -> Tensor:
+        total, memory = allocate(x.shape[1:], like)
+        self._kernels.matmul(np.ones((1, len(x)), np.float32), x, memory[None])
+        return total
+
+    def _add_samples(self, left: Array, right: Array, like: Tensor) -> Tensor:
+        """Return leftᵀ right, with the samples added as micro-batches are, so that their size affects no result."""
+        count = 1 if len(left) % self._samples else self._samples
+        length = len(left) // count
+        total, memory = multiply(self._kernels, left[:length].T, right[:length], like)
+        terms = {(0, 1): memory}
+        for index in range(1, count):
+            rows = slice(index * length, (index + 1) * length)
+            terms[index, index + 1] = multiply(self._kernels, left[rows].T, right[rows], None)[1]
+        combine(count, terms, np.ndarray.__iadd__)
+        return total
+
+
+class GroupedProduct(Operation):
+    """Its inputs are x and the weights. Rows after the last group give zeros."""
+
+    def __init__(self, kernels: Kernels, weights: Sequence[Value], sizes: Sequence[int]) -> None:
+        self._kernels = kernels
+        self._weights = weights
+        self._sizes = sizes
+
+    def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
+        """See Operation.forward."""
+        x = inputs[0]
+        return self._multiply_groups(x, is_transposed=True), [x] if any(self.wanted[1:]) else []
+
+    def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
+        """See Operation.backward."""
+        [gradient] = gradients
+        results = [self._multiply_groups(gradient, is_transposed=False) if self.wanted[0] else None]
+        d_y = read(gradient)
+        x = read(saved[0]) if saved else d_y
+        for is_wanted, rows in zip(self.wanted[1:], self._list_groups(), strict=True):
+            results.append(multiply(self._kernels, d_y[rows].T, x[rows], gradient)[0] if is_wanted else None)
+        return results
+
+    def _list_groups(self) -> Iterator[slice]:
+        return (slice(*bounds) for bounds in pairwise(accumulate(self._sizes, initial=0)))
+
+    def _multiply_groups(self, x: Value, *, is_transposed: bool) -> Value:
+        values = read(x)
+        result, memory = allocate((len(values), self._weights[0].shape[0 if is_transposed else 1]), x)
+        memory[sum(self._sizes) :] = 0
+        for weight, rows in zip(map(read, self._weights), self._list_groups(), strict=True):
+            self._kernels.matmul(values[rows], weight.T if is_transposed else weight, memory[rows])
+        return result

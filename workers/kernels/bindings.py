@@ -1,0 +1,240 @@
+"""The kernels as functions of NumPy arrays. Callers allocate the outputs, so that these can be MindSpore's tensors."""
+
+import ctypes
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+
+from .arrays import (
+    FLOAT32,
+    INT64,
+    Array,
+    allocate_aligned,
+    get_address,
+    get_input,
+    get_output,
+    get_row_stride,
+    require,
+)
+
+SIGNATURES = {
+    "count_scratch_bytes": (0, 0),
+    "count_attention_floats": (1, 0),
+    "matmul": (14, 0),
+    "attend": (17, 1),
+    "rms_norm": (5, 1),
+    "differentiate_rms_norm": (7, 1),
+    "rotate": (9, 1),
+    "gate": (4, 2),
+    "differentiate_gate": (6, 2),
+    "softmax": (5, 0),
+    "scale_softmax": (6, 0),
+    "adamw": (5, 5),
+}
+"""Each function takes this many integers or pointers, and then this many floats."""
+WEIGHT_TYPES = {"float32": 0, "bfloat16": 1, "uint16": 1, "float16": 2}
+"""The values of `Type` in matmul.h. NumPy knows bfloat16 only after MindSpore is imported, so uint16 stands for it."""
+CHAIN = 384
+"""See arithmetic.h."""
+MIN_THREAD_PRODUCTS = 1 << 23
+"""Waking a thread takes longer than fewer multiplications."""
+THREAD_COLUMNS = 32
+"""Threads divide a product at multiples of this, so that they do not share a cache line."""
+UNLIMITED = 1 << 62
+GateFactors = tuple[float, float]
+"""a and b of the activation x × sigmoid(a x + b x³)."""
+_type_numbers: dict[Any, int | None] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class Attention:
+    """The shape of a causal attention.
+
+    `documents` has a row of four integers for each: its first row among the queries, their number, its first row among
+    the keys, and their number. The queries are the last of the keys. `window` includes the token itself.
+    """
+
+    documents: Array
+    head_size: int
+    scale: float
+    window: int | None = None
+
+
+class Kernels:
+    """One build of the library. Threads divide the outputs, never a sum, so their number affects no result."""
+
+    def __init__(self, library: ctypes.CDLL, threads: int = 1) -> None:
+        for name, (integers, floats) in SIGNATURES.items():
+            function = getattr(library, name)
+            function.argtypes = [ctypes.c_long] * integers + [ctypes.c_float] * floats
+            function.restype = ctypes.c_long if name.startswith("count_") else None
+        self._library = library
+        self._threads = threads
+        self._pool = ThreadPoolExecutor(max(1, threads - 1), "muster-kernels")
+        self._local = threading.local()
+
+    def matmul(self, a: Array, b: Array, out: Array, *, adds: bool = False) -> None:
+        """Write a @ b to `out`, or add it. The operands may have any strides, and `b` may have a 16-bit type."""
+        stride = get_row_stride(out, a, b)
+        m, n = out.shape
+        are_matrices = a.ndim == 2 and b.ndim == 2
+        require(are_matrices and (len(a), a.shape[1], n) == (m, *b.shape), "shapes (m, k), (k, n), (m, n)", a, b, out)
+        b_type = _find_type_number(b.dtype)
+        require(a.dtype == FLOAT32 and b_type is not None, f"float32 times one of {', '.join(WEIGHT_TYPES)}", a, b)
+        left = len(b), get_address(a), *a.strides
+        right = get_address(b)
+        result = get_address(out)
+
+        def multiply(begin: int, end: int) -> None:
+            columns = right + begin * b.strides[1], *b.strides, b_type
+            self._library.matmul(self._get_scratch(), m, end - begin, *left, *columns, result + 4 * begin, stride, adds)
+
+        self._divide(multiply, n, THREAD_COLUMNS, m * b.size)
+
+    def attend(self, attention: Attention, inputs: Sequence[Array], out: Array) -> None:
+        """Write the outputs for queries, keys and values. Each is a matrix with all heads of a token in one row."""
+        self._run_attention(attention, inputs, (get_output(out, inputs[0].shape, *inputs), 0, 0, 0))
+
+    def differentiate_attention(
+        self, attention: Attention, inputs: Sequence[Array], d_out: Array, gradients: Sequence[Array]
+    ) -> None:
+        """Write the gradients of the queries, keys and values."""
+        addresses = [get_input(d_out, inputs[0].shape)]
+        for index, (gradient, each) in enumerate(zip(gradients, inputs, strict=True)):
+            addresses.append(get_output(gradient, each.shape, d_out, *inputs, *gradients[:index]))
+        for gradient in gradients[1:]:
+            gradient.fill(0)
+        self._run_attention(attention, inputs, addresses)
+
+    def rms_norm(self, x: Array, weight: Array, eps: float, out: Array) -> None:
+        """Divide each row by its root mean square, and multiply it by `weight`."""
+        inputs = _get_norm_inputs(x, weight)
+        self._library.rms_norm(*inputs, get_output(out, x.shape, x, weight), eps)
+
+    def differentiate_rms_norm(  # noqa: PLR0913
+        self, x: Array, weight: Array, eps: float, d_out: Array, d_x: Array, *, is_trained: bool
+    ) -> Array | None:
+        """Write the gradient of `x`, and return that of the weight if it `is_trained`."""
+        arguments = *_get_norm_inputs(x, weight), get_input(d_out, x.shape), get_output(d_x, x.shape, x, weight, d_out)
+        if not is_trained:
+            self._library.differentiate_rms_norm(*arguments, 0, eps)
+            return None
+        total, *others = np.zeros((len(x) // CHAIN + 1, len(weight)), FLOAT32)
+        self._library.differentiate_rms_norm(*arguments, get_address(total), eps)
+        return sum(others, total)
+
+    def rotate(  # noqa: PLR0913
+        self, x: Array, table: Array, positions: Array, out: Array, *, is_interleaved: bool, is_inverse: bool = False
+    ) -> None:
+        """Apply RoPE to heads of the shape (tokens, heads, size). `table` has the shape (positions, 2, pairs)."""
+        fits_heads = x.ndim == 3 and table.ndim == 3 and 2 * table.shape[2] <= x.shape[2]
+        require(fits_heads, "heads that hold the table's pairs", x, table)
+        pairs = table.shape[2]
+        inputs = get_input(x, x.shape), get_input(table, (len(table), 2, pairs)), get_input(positions, (len(x),), INT64)
+        require((positions.view(np.uint64) < len(table)).all(), "positions within the table", positions, table)
+        result = get_output(out, x.shape, x, table, positions)
+        self._library.rotate(*x.shape, pairs, is_interleaved, *inputs, result, -1 if is_inverse else 1)
+
+    def gate(self, gate: Array, up: Array, factors: GateFactors, out: Array) -> None:
+        """Write the activation of `gate`, times `up`."""
+        inputs = get_input(gate, gate.shape), get_input(up, gate.shape)
+        self._library.gate(gate.size, *inputs, get_output(out, gate.shape, gate, up), *factors)
+
+    def differentiate_gate(
+        self, gate: Array, up: Array, factors: GateFactors, d_out: Array, gradients: Sequence[Array]
+    ) -> None:
+        """Write the gradients of `gate` and `up`."""
+        d_gate, d_up = gradients
+        inputs = gate, up, d_out
+        outputs = get_output(d_gate, gate.shape, *inputs), get_output(d_up, gate.shape, d_gate, *inputs)
+        self._library.differentiate_gate(gate.size, *(get_input(x, gate.shape) for x in inputs), *outputs, *factors)
+
+    def softmax(self, x: Array) -> Array:
+        """Replace each row by its softmax, and return the rows' logsumexps."""
+        stride = get_row_stride(x)
+        logsumexps = np.empty(len(x), FLOAT32)
+        self._library.softmax(*x.shape, stride, get_address(x), get_address(logsumexps))
+        return logsumexps
+
+    def scale_softmax(self, x: Array, logsumexps: Array, factors: Array) -> None:
+        """Replace each row by exp(x - logsumexp) × factor."""
+        stride = get_row_stride(x, logsumexps, factors)
+        columns = get_input(logsumexps, (len(x),)), get_input(factors, (len(x),))
+        self._library.scale_softmax(*x.shape, stride, get_address(x), *columns)
+
+    def adamw(self, state: Sequence[Array], gradient: Array, coefficients: Sequence[float]) -> None:
+        """Update a weight and its two moments. See rows.c for the five coefficients."""
+        weight, mean, square = state
+        shape = gradient.shape
+        outputs = get_output(weight, shape, gradient), get_output(mean, shape, gradient, weight)
+        outputs += (get_output(square, shape, gradient, weight, mean),)
+        self._library.adamw(gradient.size, *outputs, get_input(gradient, shape), *coefficients)
+
+    def _run_attention(self, attention: Attention, inputs: Sequence[Array], outputs: Sequence[int]) -> None:
+        queries, keys, values = inputs
+        documents = attention.documents
+        _check_attention(attention, queries, keys)
+        addresses = get_input(queries, queries.shape), get_input(keys, keys.shape), get_input(values, keys.shape)
+        shape = queries.shape[1], keys.shape[1], attention.head_size, attention.window or UNLIMITED
+        longest = int(documents[:, 3].max(initial=0))
+
+        def attend(begin: int, end: int) -> None:
+            scores = allocate_aligned(self._library.count_attention_floats(longest))
+            work = self._get_scratch(), get_address(scores), get_address(documents), len(documents), begin, end
+            self._library.attend(*work, *shape, *addresses, *outputs, attention.scale)
+
+        # The heads of a group add to the same gradients, so they stay on one thread.
+        self._divide(attend, shape[0] // attention.head_size, shape[0] // shape[1], queries.size * longest)
+
+    def _divide(self, compute: Callable[[int, int], None], count: int, multiple: int, products: int) -> None:
+        """Give each thread a range of `count` outputs."""
+        threads = min(self._threads, products // MIN_THREAD_PRODUCTS, count // multiple)
+        if threads <= 1:
+            compute(0, count)
+            return
+        bounds = [count // multiple * index // threads * multiple for index in range(threads)]
+        own, *others = pairwise([*bounds, count])
+        futures = [self._pool.submit(compute, *each) for each in others]
+        try:
+            compute(*own)
+        finally:  # no thread may write to an array that an exception frees
+            for future in futures:
+                future.result()
+
+    def _get_scratch(self) -> int:
+        local = self._local
+        if not hasattr(local, "address"):
+            local.memory = allocate_aligned(self._library.count_scratch_bytes() // FLOAT32.itemsize)
+            local.address = get_address(local.memory)
+        return local.address  # type: ignore[no-any-return]
+
+
+def _find_type_number(dtype: np.dtype[Any]) -> int | None:
+    if dtype not in _type_numbers:  # reading a type's name takes microseconds
+        _type_numbers[dtype] = WEIGHT_TYPES.get(dtype.name) if dtype.isnative else None
+    return _type_numbers[dtype]
+
+
+def _get_norm_inputs(x: Array, weight: Array) -> tuple[int, ...]:
+    require(x.ndim == 2, "a matrix", x)
+    return *x.shape, get_input(x, x.shape), get_input(weight, x.shape[1:])
+
+
+def _check_attention(attention: Attention, queries: Array, keys: Array) -> None:
+    """Raise ValueError unless the heads form groups, and the documents divide the queries and lie within the keys."""
+    size = attention.head_size
+    has_heads = queries.ndim == 2 and keys.ndim == 2 and 0 < size <= keys.shape[1] and keys.shape[1] % size == 0
+    require(has_heads and queries.shape[1] % keys.shape[1] == 0, f"groups of heads of size {size}", queries, keys)
+    require(attention.window is None or attention.window > 0, f"a positive window, not {attention.window}", keys)
+    get_input(attention.documents, (len(attention.documents), 4), INT64)
+    end = 0
+    for first_query, query_count, first_key, key_count in attention.documents.tolist():
+        has_keys = 0 <= query_count <= key_count and 0 <= first_key <= len(keys) - key_count
+        require(first_query == end and has_keys, "consecutive documents within the keys", attention.documents, keys)
+        end += query_count
+    require(end == len(queries), "documents that cover the queries", attention.documents, queries)

@@ -1,0 +1,270 @@
+/* The matrix product, with packed panels and register tiles as in BLIS.
+ *
+ * An element is the sum of chains of CHAIN fused multiply-adds. Each chain starts at zero, and both the terms and the
+ * chains ascend along the inner index. A vector holds several elements, never parts of one, so the tuning below affects
+ * no result. Weights are read in their stored type and layout.
+ */
+#include "matmul.h"
+
+#if defined(__AVX512F__)
+#define WIDTH 16
+#ifndef TILE_ROWS
+#define TILE_ROWS 12
+#define TILE_VECTORS 2
+#endif
+#ifndef BLOCK_ROWS
+#define BLOCK_ROWS 264
+#endif
+#define LOW_HALVES 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23
+#define HIGH_HALVES 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31
+#elif defined(__AVX2__)
+#define WIDTH 8
+#define TILE_ROWS 6
+#define TILE_VECTORS 2
+#ifndef BLOCK_ROWS
+#define BLOCK_ROWS 168
+#endif
+#define LOW_HALVES 0, 8, 1, 9, 2, 10, 3, 11
+#define HIGH_HALVES 4, 12, 5, 13, 6, 14, 7, 15
+#else
+#define WIDTH 4
+#define TILE_ROWS 6
+#define TILE_VECTORS 4
+#define BLOCK_ROWS 168
+#define LOW_HALVES 0, 4, 1, 5
+#define HIGH_HALVES 2, 6, 3, 7
+#endif
+#define TILE_COLUMNS (TILE_VECTORS * WIDTH)
+#define LINE 64
+/* The floats between the packed rows of a. The addition spreads them over the cache's sets. */
+#define PITCH (CHAIN + LINE / 4)
+/* A smaller b is probably in the cache. */
+#define MIN_PREFETCHED (1 << 15)
+
+typedef float Floats __attribute__((ext_vector_type(WIDTH)));
+typedef uint32_t Words __attribute__((ext_vector_type(WIDTH)));
+typedef uint16_t Halves __attribute__((ext_vector_type(WIDTH)));
+
+struct Scratch {
+    float block[(BLOCK_ROWS + WIDTH) * PITCH];
+    float panel[CHAIN * TILE_COLUMNS];
+    float edge[TILE_ROWS * WIDTH];
+    long lines[CHAIN * (TILE_COLUMNS * 4 / LINE + 1)];
+};
+
+/* The cache lines at `base + *offset`, which a tile fetches while it computes. */
+typedef struct {
+    const char *base;
+    const long *offset, *end;
+} Prefetch;
+
+EXPORT long count_scratch_bytes(void) { return sizeof(Scratch); }
+
+INLINE long get_item_size(Type type) { return type == FLOAT32 ? 4 : 2; }
+INLINE void store(float *to, Floats values) { COPY(to, &values, sizeof values); }
+
+INLINE Floats load(const void *from) {
+    Floats values;
+    COPY(&values, from, sizeof values);
+    return values;
+}
+
+INLINE Matrix move_to(Matrix x, long row, long column) {
+    x.data += row * x.row_stride + column * x.column_stride;
+    return x;
+}
+
+/* Convert values of a type, which are in the low bits, to float32. */
+INLINE Floats widen(Words x, Type type) {
+    if (type != FLOAT16) return __builtin_bit_cast(Floats, type == FLOAT32 ? x : x << 16);
+    Words magnitude = (x & 0x7fff) << 13;
+    Words rebiased = __builtin_bit_cast(Words, __builtin_bit_cast(Floats, magnitude) * 0x1p112f);
+    Words special = __builtin_bit_cast(Words, magnitude >= 0x7c00 << 13) & 0x7f800000;
+    return __builtin_bit_cast(Floats, rebiased | special | (x & 0x8000) << 16);
+}
+
+INLINE Floats load_widened(const char *from, Type type) {
+    if (type == FLOAT32) return load(from);
+    Halves halves;
+    COPY(&halves, from, sizeof halves);
+    return widen(__builtin_convertvector(halves, Words), type);
+}
+
+/* Read `count` values with any stride. The other lanes are zero. */
+INLINE Floats gather_widened(const char *from, long stride, long count, Type type) {
+    uint32_t words[WIDTH] = {0};
+    for (long i = 0; i < count; i++) COPY(words + i, from + i * stride, get_item_size(type));
+    return widen(__builtin_bit_cast(Words, load(words)), type);
+}
+
+INLINE void transpose_square(Words *rows) {
+    UNROLL for (int size = 1; size < WIDTH; size *= 2) {
+        Words zipped[WIDTH];
+        UNROLL for (int i = 0; i < WIDTH / 2; i++) {
+            zipped[2 * i] = __builtin_shufflevector(rows[i], rows[i + WIDTH / 2], LOW_HALVES);
+            zipped[2 * i + 1] = __builtin_shufflevector(rows[i], rows[i + WIDTH / 2], HIGH_HALVES);
+        }
+        UNROLL for (int i = 0; i < WIDTH; i++) rows[i] = zipped[i];
+    }
+}
+
+/* Pack up to WIDTH contiguous columns as far as whole vectors reach, and return the number of packed rows. */
+INLINE long pack_columns(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
+    const long step = sizeof(Words) / get_item_size(type);
+    long row = 0;
+    for (; row + step <= rows; row += step) {
+        Words square[WIDTH];
+        UNROLL for (int i = 0; i < WIDTH; i++)
+            square[i] = __builtin_bit_cast(Words, load(move_to(x, row, MIN(i, columns - 1)).data));
+        transpose_square(square); /* a pair of 16-bit values moves as one word */
+        UNROLL for (int i = 0; i < WIDTH; i++) {
+            float *to = out + (row + i * step / WIDTH) * pitch;
+            store(to, widen(square[i], type));
+            if (type != FLOAT32) store(to + pitch, widen(square[i] >> 16, type));
+        }
+    }
+    return row;
+}
+
+INLINE void pack_type(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
+    const long item = get_item_size(type);
+    long copied = x.column_stride == item ? columns / WIDTH * WIDTH : 0;
+    for (long row = 0; copied && row < rows; row++)
+        for (long at = 0; at < copied; at += WIDTH)
+            store(out + row * pitch + at, load_widened(x.data + row * x.row_stride + at * item, type));
+    for (long at = copied; at < columns; at += WIDTH) {
+        long count = MIN(WIDTH, columns - at);
+        long row = x.row_stride == item ? pack_columns(out + at, pitch, move_to(x, 0, at), rows, count, type) : 0;
+        for (; row < rows; row++)
+            store(out + row * pitch + at, gather_widened(move_to(x, row, at).data, x.column_stride, count, type));
+    }
+}
+
+/* Copy a matrix to rows of float32 that are `pitch` floats apart. It may write up to the end of a row's last vector. */
+INLINE void pack(float *out, long pitch, Matrix x, long rows, long columns) {
+    if (x.type == FLOAT32) pack_type(out, pitch, x, rows, columns, FLOAT32);
+    if (x.type == BFLOAT16) pack_type(out, pitch, x, rows, columns, BFLOAT16);
+    if (x.type == FLOAT16) pack_type(out, pitch, x, rows, columns, FLOAT16);
+}
+
+INLINE void add_term(Floats sums[][TILE_VECTORS], int rows, int vectors, const float *a, const float *b) {
+    UNROLL for (int i = 0; i < rows; i++)
+        UNROLL for (int j = 0; j < vectors; j++) sums[i][j] = FMA((Floats)a[i * PITCH], load(b + j * WIDTH), sums[i][j]);
+}
+
+typedef struct {
+    const float *a, *b;
+    float *c;
+    long stride, depth;
+    int adds;
+    Prefetch next;
+} Tile;
+
+/* Compute one chain of each element of a tile. `rows` and `vectors` are constants, so the sums stay in registers. */
+INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
+    Floats sums[TILE_ROWS][TILE_VECTORS];
+    UNROLL for (int i = 0; i < rows; i++)
+        UNROLL for (int j = 0; j < vectors; j++) {
+            sums[i][j] = 0;
+            __builtin_prefetch(tile->c + i * tile->stride + j * WIDTH, 1, 2);
+        }
+    const float *a = tile->a, *b = tile->b, *end = a + tile->depth;
+    for (Prefetch next = tile->next; end - a >= 4; a += 4, b += 4 * TILE_COLUMNS) {
+        if (next.offset < next.end) __builtin_prefetch(next.base + *next.offset++, 0, 2);
+        UNROLL for (int k = 0; k < 4; k++) add_term(sums, rows, vectors, a + k, b + k * TILE_COLUMNS);
+    }
+    for (; a < end; a++, b += TILE_COLUMNS) add_term(sums, rows, vectors, a, b);
+    float *c = tile->c;
+    const long stride = tile->stride;
+    if (tile->adds) {
+        UNROLL for (int i = 0; i < rows; i++)
+            UNROLL for (int j = 0; j < vectors; j++) sums[i][j] += load(c + i * stride + j * WIDTH);
+    }
+    UNROLL for (int i = 0; i < rows; i++)
+        UNROLL for (int j = 0; j < vectors; j++) store(c + i * stride + j * WIDTH, sums[i][j]);
+}
+
+/* Compute a tile of TILE_VECTORS vectors if it `is_wide`, and otherwise of one. */
+static __attribute__((noinline)) void dispatch_tile(const Tile *tile, long rows, int is_wide) {
+#define CASE(n)                                                             \
+    if (n <= TILE_ROWS && rows == n) {                                      \
+        if (is_wide) compute_tile(tile, MIN(n, TILE_ROWS), TILE_VECTORS);   \
+        else compute_tile(tile, MIN(n, TILE_ROWS), 1);                      \
+        return;                                                             \
+    }
+    CASE(12) CASE(11) CASE(10) CASE(9) CASE(8) CASE(7) CASE(6) CASE(5) CASE(4) CASE(3) CASE(2) CASE(1)
+}
+
+static void copy_rows(float *to, long to_stride, const float *from, long from_stride, long rows, long columns) {
+    for (long i = 0; i < rows; i++)
+        for (long j = 0; j < columns; j++) to[i * to_stride + j] = from[i * from_stride + j];
+}
+
+/* Compute a tile of fewer than TILE_COLUMNS columns. The last, partial vector goes through `edge`. */
+static void compute_narrow_tile(Tile tile, long rows, long columns, float *edge) {
+    for (; columns >= WIDTH; columns -= WIDTH, tile.b += WIDTH, tile.c += WIDTH) dispatch_tile(&tile, rows, 0);
+    if (!columns) return;
+    Tile padded = tile;
+    padded.c = edge;
+    padded.stride = WIDTH;
+    for (long i = 0; i < rows; i++) store(edge + i * WIDTH, 0);
+    if (tile.adds) copy_rows(edge, WIDTH, tile.c, tile.stride, rows, columns);
+    dispatch_tile(&padded, rows, 0);
+    copy_rows(tile.c, tile.stride, edge, WIDTH, rows, columns);
+}
+
+/* Write the offset of each cache line of a panel of b, and return their number. */
+static long list_lines(long *offsets, Matrix b, long depth) {
+    const long item = get_item_size(b.type);
+    const int is_by_rows = b.column_stride == item;
+    const long runs = is_by_rows ? depth : TILE_COLUMNS, bytes = item * (is_by_rows ? TILE_COLUMNS : depth);
+    long count = 0;
+    for (long run = 0; run < runs; run++)
+        for (long at = 0; at < bytes; at += LINE)
+            offsets[count++] = run * (is_by_rows ? b.row_stride : b.column_stride) + MIN(at + LINE, bytes) - 1;
+    return count;
+}
+
+/* Multiply the packed block of a by the same `depth` rows of b, one panel of columns at a time. */
+static void multiply_block(Scratch *scratch, long rows, long n, Matrix b, Tile first, int prefetches) {
+    const long lines = prefetches ? list_lines(scratch->lines, b, first.depth) : 0;
+    const long tiles = (rows + TILE_ROWS - 1) / TILE_ROWS;
+    const long share = (lines + tiles - 1) / tiles;
+    for (long left = 0; left < n; left += TILE_COLUMNS) {
+        long columns = MIN(TILE_COLUMNS, n - left);
+        pack(scratch->panel, TILE_COLUMNS, move_to(b, 0, left), first.depth, columns);
+        Tile tile = first;
+        tile.next.base = (left + columns < n ? move_to(b, 0, left + columns) : move_to(b, first.depth, 0)).data;
+        for (long i = 0, top = 0; i < tiles; i++) {
+            long count = rows * (i + 1) / tiles - top; /* a short tile could not hide the latency of its additions */
+            tile.a = scratch->block + top * PITCH;
+            tile.c = first.c + top * first.stride + left;
+            tile.next.offset = scratch->lines + MIN(i * share, lines);
+            tile.next.end = scratch->lines + MIN((i + 1) * share, lines);
+            if (columns == TILE_COLUMNS) dispatch_tile(&tile, count, 1);
+            else compute_narrow_tile(tile, count, columns, scratch->edge);
+            top += count;
+        }
+    }
+}
+
+void multiply(Scratch *scratch, long m, long n, long k, Matrix a, Matrix b, float *c, long stride, int adds) {
+    const long blocks = (m + BLOCK_ROWS - 1) / BLOCK_ROWS;
+    const long height = blocks ? ((m + blocks - 1) / blocks + TILE_ROWS - 1) / TILE_ROWS * TILE_ROWS : 0;
+    for (long top = 0; top < m; top += height)
+        for (long front = 0; front < MAX(k, 1); front += CHAIN) {
+            long rows = MIN(height, m - top);
+            Tile first = {.b = scratch->panel, .c = c + top * stride, .stride = stride, .depth = MIN(CHAIN, k - front)};
+            first.adds = adds || front;
+            pack_type(scratch->block, PITCH, move_to(a, top, front), rows, first.depth, FLOAT32);
+            multiply_block(scratch, rows, n, move_to(b, front, 0), first, n * k >= MIN_PREFETCHED);
+        }
+}
+
+EXPORT void matmul(Scratch *scratch, long m, long n, long k, const char *a, long a_row_stride, long a_column_stride,
+                   const char *b, long b_row_stride, long b_column_stride, long b_type, float *c, long stride, long adds) {
+    USE_IEEE_MODE;
+    Matrix left = {a, a_row_stride, a_column_stride, FLOAT32};
+    Matrix right = {b, b_row_stride, b_column_stride, (Type)b_type};
+    multiply(scratch, m, n, k, left, right, c, stride, adds != 0);
+}

@@ -1,0 +1,198 @@
+"""The backend of Muster's CPU kernels. Their cells compute on tensors in training, and on NumPy arrays in decoding."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from mindspore import Parameter, Tensor, nn
+
+from ...settings import Params
+from ..backend import Documents, HeadOperators
+from ..config import Config
+from ..decoding import host
+from ..decoding.cache import Cache, Forms, attend
+from ..host_forms import HostMoveRows
+from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
+from ..linear import Linear, LoRA, Shared
+from ..rope_tables import compute_frequencies
+from .plain import PlainBackend
+
+if TYPE_CHECKING:
+    from muster import Context
+
+
+class KernelBackend(PlainBackend):
+    """`kernels` is the result of `ctx._select_kernels`. It also computes the loss, the experts' products and AdamW."""
+
+    is_eager = True
+
+    def __init__(self, ctx: "Context", kernels: Any) -> None:
+        super().__init__(ctx)
+        self.kernels = kernels
+        self.attention_class = KernelSelfAttention
+        self.mlp_class = KernelMLP
+
+    def create_linear(self, weight: Parameter, bias: Parameter | None, lora: LoRA | None) -> Linear:
+        return KernelLinear(self.kernels, weight, bias, lora)
+
+    def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
+        return self.kernels.rms_norm  # type: ignore[no-any-return]
+
+    def create_gate(self, activation: str) -> nn.Cell:
+        return KernelGate(self.kernels, activation)
+
+    @staticmethod
+    def find_documents(positions: Tensor, has_padding: bool) -> Documents:
+        return positions.shape[1], positions
+
+    def create_rotary_tables(self, config: Config, rope: Mapping[str, Any], length: int) -> Sequence[Any]:
+        """Return what `kernels.create_rotations` needs. One table serves all lengths."""
+        return compute_frequencies(rope, config.rotary_dim), length, rope.get("attention_factor", 1)
+
+    def create_head_operators(
+        self, config: Config, params: Params, tables: RotaryTables, window: int | None
+    ) -> HeadOperators:
+        rotations = self.kernels.create_rotations(*tables[max(tables)])
+        shape = config.head_dim, config.attention_scale, window
+        heads = self.kernels.create_heads(*shape, rotations, is_interleaved=config.interleaves_rope)
+        return (Unrotated(config.head_dim),) * 2, KernelAttention(heads), (keep_axes,) * 2
+
+    def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
+        partition = super().create_expert_partition(projections, glu, span, count)
+        partition.move = HostMoveRows()
+        return partition
+
+    def reduce_activations(self, network: nn.Cell) -> None:
+        """Do nothing, because the kernels save only their inputs."""
+
+    def select_decoding(self, config: Config, params: Params) -> tuple[Any, Any]:
+        return create_forms, KernelCache
+
+
+def is_cpu_independent(config: Config, params: Params) -> bool:
+    """Return whether a job needs no function or reduction of MindSpore or NumPy, whose last bits depend on the CPU."""
+    has_other_layers = config.experts or config.delta_net or config.latent or config.gates_attention
+    return not has_other_layers and (params.is_pretraining or params.objective == "sft")
+
+
+class KernelLinear(Linear):
+    """One operator for the weight, the bias and the adapter."""
+
+    _reads_stored_weights = True
+
+    def __init__(self, kernels: Any, weight: Parameter, bias: Parameter | None, lora: LoRA | None) -> None:
+        super().__init__(weight, bias, lora)
+        self.kernels = kernels
+
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
+        return self.kernels.project(x, self.describe(x, shared))[0]
+
+    def describe(self, x: Tensor, shared: Shared) -> Any:
+        """Return the argument of `kernels.project`."""
+        lora = self.lora
+        if lora is None:
+            return self.kernels.Projection(self.weight, self.bias)
+        a, b = (shared[lora.index], lora.factor) if lora.shares_a else (lora.factor, shared[lora.index])
+        dropped = lora.dropout(x) if lora.dropout is not None and self.training else None
+        return self.kernels.Projection(self.weight, self.bias, a, b, dropped, lora.scale)
+
+
+def project_together(x: Tensor, shared: Shared, *linears: Any) -> Any:
+    """Apply several `KernelLinear` cells in one operator, so that the tape need not add their gradients of x."""
+    return linears[0].kernels.project(x, *(each.describe(x, shared) for each in linears))
+
+
+class KernelMLP(MLP):
+    """See `project_together`."""
+
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
+        return self.down_proj(self.glu(*project_together(x, shared, self.gate_proj, self.up_proj)), shared)
+
+
+class KernelSelfAttention(Attention):
+    """See `project_together`."""
+
+    def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
+        queries, keys, values = project_together(x, shared, self.q_proj, self.k_proj, self.v_proj)
+        if self.q_norm is not None:
+            queries = self.q_norm(queries, shared)
+            keys = self.k_norm(keys, shared)
+        return self.o_proj(self.attend(queries, keys, values, mask), shared)
+
+
+class KernelGate(nn.Cell):  # type: ignore[misc]
+    """A gated linear unit."""
+
+    def __init__(self, kernels: Any, activation: str) -> None:
+        super().__init__()
+        self.gate = partial(kernels.gate, activation)
+
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
+        return self.gate(gate, up)
+
+
+class Unrotated:
+    """Replaces `RotaryHeads`, because the attention applies RoPE itself."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+
+    def __call__(self, x: Tensor, length: int) -> Tensor:
+        """Return the queries or keys."""
+        return x
+
+
+def keep_axes(heads: Tensor) -> Tensor:
+    """Replace `SwapAxes`."""
+    return heads
+
+
+class KernelAttention(nn.Cell):  # type: ignore[misc]
+    """Applies RoPE, and attends within each document."""
+
+    def __init__(self, heads: Any) -> None:
+        super().__init__()
+        self.heads = heads
+
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, documents: Documents) -> Tensor:
+        return self.heads(queries, keys, values, documents[1])
+
+
+class KernelCache(Cache):
+    """An attention's state is its keys and its values, each of the shape (sequences, columns, width)."""
+
+    def take_rows(self, states: Sequence[Any], rows: Any) -> Any:
+        """See Cache.take_rows. The state of a DeltaNet layer is that of `HostCache`."""
+        if isinstance(states[0], tuple):
+            return tuple(self.take_rows(each, rows) for each in zip(*states, strict=True))
+        return (np.concatenate(states) if len(states) > 1 else states[0])[rows]
+
+    def attend(self, cell: Any, queries: Any, keys: Any, values: Any) -> Any:
+        """See Cache.attend. Each token gets the bits that it has in training."""
+        heads = cell.attend.heads
+        rows, count = self.shape
+        positions = self.list_positions().ravel()
+        entries = self._append(cell.key, heads.rotate(keys, positions), values)
+        sequences = np.arange(rows)
+        first_keys = sequences * entries[0].shape[1] + self.starts
+        documents = np.stack([sequences * count, np.full(rows, count), first_keys, self.end - self.starts], 1)
+        stored = (each.reshape(-1, each.shape[2]) for each in entries)
+        return heads.attend([heads.rotate(queries, positions), *stored], documents)
+
+    def _append(self, key: int, *new: Any) -> tuple[Any, ...]:
+        rows, count = self.shape
+        entries: tuple[Any, ...] = self.states.get(key) or (np.zeros((rows, 0, new[0].shape[1]), np.float32),) * 2
+        if entries[0].shape[1] < self.end:
+            added = min(self.capacity, self.end + -self.end % host.GROWTH) - entries[0].shape[1]
+            entries = tuple(np.pad(each, ((0, 0), (0, added), (0, 0))) for each in entries)
+            self.states[key] = entries
+        for stored, values in zip(entries, new, strict=True):
+            stored[:, self.begin : self.end] = values.reshape(rows, count, -1)
+        return entries
+
+
+def create_forms(multiply: host.Multiply) -> Forms:
+    """Return the forms for decoding. The cells that call the kernels run the code that trains."""
+    own = {kind: kind.construct for kind in (KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)}
+    return {**host.create_forms(multiply), **own, KernelSelfAttention: attend}
