@@ -2,11 +2,14 @@
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError, wait
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from math import prod
 from pathlib import Path
+from threading import Event
 
 import msgspec
 import numpy as np
@@ -18,6 +21,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec, locate_tensors
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
+from workers.common.storage.threads import DaemonExecutor
 from workers.numerics.averaging import DECAY_KEY, find_averages
 from workers.numerics.state import encode_hash_prefix
 from workers.numerics.upcasting import HALF_TYPES, upcast
@@ -121,16 +125,30 @@ def measure_weights(checkpoint: Checkpoint) -> int:
     return sum(TensorSpec(dtype, tuple(tensors[key]["shape"])).nbytes for key, dtype in dtypes.items())
 
 
-def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:
-    """Return the `weights_sha256` of a program's checkpoint."""
+def hash_weights(storage: Storage, checkpoint: Checkpoint, is_cancelled: Callable[[], bool] = lambda: False) -> str:
+    """Return the `weights_sha256` of a program's checkpoint. Raises CancelledError once `is_cancelled` is true."""
     hasher = hashlib.sha256()
     weights = read_weights(storage, checkpoint, raw=True)
     for key in sorted(weights.tensors):
         tensor = weights.open_key(key)
         hasher.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))
         for chunk in explain_errors(tensor.read_chunks()):
+            if is_cancelled():
+                raise CancelledError
             hasher.update(chunk)
     return hasher.hexdigest()
+
+
+@contextmanager
+def hashing_weights(storage: Storage, checkpoint: Checkpoint) -> Iterator[Callable[[], str]]:
+    """Run `hash_weights` in a thread until the block ends. Yield a function that waits for its result."""
+    has_ended = Event()
+    digest = DaemonExecutor().submit(hash_weights, storage, checkpoint, has_ended.is_set)
+    try:
+        yield digest.result
+    finally:
+        has_ended.set()
+        wait([digest])
 
 
 def write_files(folder: Path, files: Mapping[str, Iterable[Chunk]]) -> None:

@@ -40,7 +40,7 @@ from workers.data.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
 from workers.weights.huggingface.folder import check_rounding, check_serving, encode_folder, measure_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
-from workers.weights.reading import Weights, measure_weights, read_weights
+from workers.weights.reading import Weights, hashing_weights, measure_weights, read_weights
 
 router = APIRouter()
 PAGE = 50_000
@@ -100,7 +100,9 @@ def export(
             lock.enter_context(marking_damage(back, job, entry))
             warnings = check_rounding(back.storage, entry, format) if dtype else []
             warnings += check_serving(load_metadata(back.storage, job), entry, format)
-            folder = encode_folder(back.storage, entry, status["spec"], format, dtype, warnings)
+            # The hash takes as long as writing the folder, so both run at the same time.
+            get_hash = lock.enter_context(hashing_weights(back.storage, entry))
+            folder = encode_folder(back.storage, entry, status["spec"], format, dtype, warnings, get_hash=get_hash)
             write = partial(_write_folder, folder, measure_folder(back.storage, entry))
         name = "-".join(filter(None, (status["name"], job, format, dtype))) + ".zip"
         parameter = f'filename="{name}"' if quote(name) == name else f"filename*=utf-8''{quote(name)}"

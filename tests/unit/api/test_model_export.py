@@ -2,7 +2,9 @@
 
 import json
 import zipfile
+from concurrent.futures import CancelledError
 from contextlib import nullcontext
+from threading import Barrier, Event, current_thread
 from types import SimpleNamespace
 
 import httpx
@@ -22,11 +24,13 @@ from tests.unit.workers.test_serving import read_fixture
 from workers.common.errors import ExportError, ProgramError
 from workers.common.messages.reason import kind_of
 from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.folder import FolderStorage
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.verifying import find
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.numerics.state import sha256_of
 from workers.text.dataset import TextOptions, preview
+from workers.weights import reading
 from workers.weights.dtypes import cast_tensor, read_array
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.declaration import HuggingFace
@@ -116,6 +120,45 @@ def test_a_model_folder_has_the_moving_average_and_says_so(bench, client, base, 
     assert load_file(folder / "model.safetensors") == {"0.q.weight": pytest.approx(WEIGHT + 4 * 1.5 * UP @ DOWN)}
     record = read_json(folder, "muster")
     assert (record["ema_decay"], record["weights_sha256"]) == (0.5, sha256_of(stored))
+
+
+def test_the_weights_are_hashed_while_the_folder_is_written(bench, client, base, tmp_path, monkeypatch):
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    readers = set()
+    both_read = Barrier(2, timeout=10)
+    read_into = FolderStorage.read_into
+
+    def read_together(*given):
+        if current_thread() not in readers:
+            readers.add(current_thread())
+            both_read.wait()
+        read_into(*given)
+
+    monkeypatch.setattr(FolderStorage, "read_into", read_together)
+    client.export_model(job, tmp_path / "model")
+    assert read_json(tmp_path / "model", "muster")["weights_sha256"] == sha256_of(STORED)
+
+
+def test_the_hash_stops_with_its_export(bench, monkeypatch):
+    job = create_job(bench, None)
+    has_ended = Event()
+    read_into = FolderStorage.read_into
+    monkeypatch.setattr(reading, "Event", lambda: has_ended)
+    monkeypatch.setattr(FolderStorage, "read_into", lambda *given: (has_ended.wait(10), read_into(*given)))
+    with reading.hashing_weights(bench.storage, find(bench.storage, job, None, lambda _: False)) as get_hash:
+        pass
+    with pytest.raises(CancelledError):
+        get_hash()
+
+
+def test_an_adapter_is_refused_if_the_hash_finds_a_damaged_base_weight(bench, client, base, tmp_path):
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    [piece] = [each for each in find(bench.storage, job, None).manifest["pieces"] if "w" in each["tensors"]]
+    with bench.storage.place(piece["key"]).open("r+b") as file:
+        file.seek(piece["tensors"]["w"]["offset"])
+        file.write(bytes(4))
+    with pytest.raises(MusterError, match=pattern("export_weights_damaged")):
+        client.export_model(job, tmp_path / "adapter", "peft")
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Streaming assembly of a model or adapter folder from a checkpoint and the job's model metadata."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Reason
@@ -32,15 +33,20 @@ BUILT_IN = ("deepseek_v3",)
 """Model types that are published with their own code, but that transformers implements too."""
 
 
-def encode_folder(
+def encode_folder(  # noqa: PLR0913 - a keyword-only option
     storage: Storage,
     checkpoint: Checkpoint,
     spec: Json,
     format: ModelFormat,
     dtype: ExportDtype | None = None,
     warnings: Sequence[str] = (),
+    *,
+    get_hash: Callable[[], str] | None = None,
 ) -> dict[str, Iterable[Chunk]]:
-    """Return the chunks of each file by name. Raises ExportError if the job does not support the format."""
+    """Return the chunks of each file by name. Raises ExportError if the job does not support the format.
+
+    `get_hash` returns the checkpoint's `weights_sha256`. By default, the last file computes it.
+    """
     job = checkpoint.manifest["job"]
     metadata = load_metadata(storage, job)
     if metadata is None:
@@ -59,7 +65,8 @@ def encode_folder(
     files: dict[str, Iterable[Chunk]] = {name: [data] for name, data in small.items()}
     kept = {name: tensor for name, tensor in tensors.items() if name.endswith(UNROUNDED)}
     files[weights_name] = explain_errors(encode_safetensors({**cast_weights(tensors, dtype), **kept}, {"format": "pt"}))
-    return files | {"muster.json": _encode_record(storage, checkpoint, spec, metadata, warnings)}
+    get_hash = get_hash or partial(hash_weights, storage, checkpoint)
+    return files | {"muster.json": _encode_record(storage, checkpoint, spec, metadata, warnings, get_hash)}
 
 
 def check_serving(metadata: ModelMetadata | None, checkpoint: Checkpoint, format: ModelFormat) -> list[Reason]:
@@ -101,7 +108,12 @@ def measure_folder(storage: Storage, checkpoint: Checkpoint) -> int:
 
 
 def _encode_record(
-    storage: Storage, checkpoint: Checkpoint, spec: Json, metadata: ModelMetadata, warnings: Sequence[str]
+    storage: Storage,
+    checkpoint: Checkpoint,
+    spec: Json,
+    metadata: ModelMetadata,
+    warnings: Sequence[str],
+    get_hash: Callable[[], str],
 ) -> Iterator[Chunk]:
     """Yield the record lazily, because its hash reads all weights, which would delay the start of a download."""
     verification = summarize_verification(list_reports(storage, checkpoint.manifest["job"]), checkpoint.step)
@@ -113,7 +125,7 @@ def _encode_record(
         "base": {"name": metadata.base, "revision": metadata.revision},
         "data_digest": metadata.data_digest,
         **metadata.chat,
-        "weights_sha256": hash_weights(storage, checkpoint),
+        "weights_sha256": get_hash(),
         "verification": {name: verification[name] for name in ("outcome", "ranges")},  # its text may name nodes
         "warnings": list(warnings),
         "spec": redact_spec(spec),
