@@ -44,6 +44,8 @@ REFRESH_SECONDS = 5.0
 """Refresh interval for an unchanged job, which reveals a controller outage."""
 OUTPUT_REFRESH_SECONDS = 0.5
 """Refresh interval while logs are shown, because new log lines do not change the job."""
+REDRAWS_PER_SECOND = 4
+"""Each redraw of the progress bar takes 2 ms of CPU time, often from the ranks' cores."""
 PROGRESS_LINE_SECONDS = 10.0
 """Interval between lines of progress, for logs, which do not show the progress bar."""
 STARTING: dict[str, Any] = {"LAUNCHING": "ranks", "RUNNING": "newcomers", "REGROUPING": "newcomers"}
@@ -63,7 +65,7 @@ def follow(client: Client, job: str, console: Console, *, is_script: bool = Fals
     )
     feed = JobFeed(client, job, shows_steps=not console.is_interactive)
     status: Json = {}
-    with Progress(*columns, console=console) as progress:
+    with Progress(*columns, console=console, refresh_per_second=REDRAWS_PER_SECOND) as progress:
         bar = progress.add_task("", total=None, phase="WAITING", line="")
         for status in client.watch(job, every=OUTPUT_REFRESH_SECONDS if is_script else REFRESH_SECONDS):
             with _tolerate_outage(status):
