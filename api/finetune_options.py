@@ -87,8 +87,8 @@ class JobOptions:
             "Training",
             ("Micro-batch size", "Micro-batch 大小"),
             (
-                "sequences per forward pass; on NPUs and with LoRA or rollouts, the default grows for short sequences",
-                "每次前向计算的序列数；在 NPU 上、使用 LoRA 或生成回答时，若序列较短，默认值会自动增大",
+                "sequences per forward pass; on NPUs and with rollouts, the default grows for short sequences",
+                "每次前向计算的序列数；在 NPU 上或生成回答时，若序列较短，默认值会自动增大",
             ),
             minimum=1,
             in_pretraining={"help": ("sequences per forward pass", "每次前向计算的序列数")},

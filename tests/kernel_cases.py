@@ -15,6 +15,16 @@ from workers.kernels.series import compute_cos, compute_cos_sin, compute_power
 
 TOLERANCE = 3e-6
 """Of the largest error, relative to the largest value of a result."""
+DIGESTS = {
+    "multiply": "27338a5e8d02f612",
+    "attend": "c76506c862adf7fb",
+    "normalize": "cdded910f398967a",
+    "rotate": "8b8f428a7a1ced30",
+    "gate": "33156a0db209463d",
+    "softmax": "f8a4c305d3055b2d",
+    "update": "61f4035777706cd5",
+}
+"""The results of kernel version 1, on every CPU."""
 GELU = 1.5957691216057308, 0.07135481627260025
 
 
@@ -36,8 +46,8 @@ def store_as(values, kind):
 
 
 def multiply(kernels, rng):
-    shapes = [(1, 1, 1), (0, 3, 2), (3, 0, 2), (2, 3, 0), (7, 5, 3), (13, 33, 17), (25, 64, 385), (5, 700, 97)]
-    for m, n, k in [*shapes, (277, 71, 801), *((rows, 37, 35) for rows in range(2, 13))]:
+    shapes = [(1, 1, 1), (0, 3, 2), (3, 0, 2), (2, 3, 0), (7, 5, 3), (13, 33, 17), (25, 64, 577), (5, 700, 97)]
+    for m, n, k in [*shapes, (277, 71, 1201), *((rows, 37, 35) for rows in range(2, 13))]:
         for kind in "float32", "bfloat16", "float16":
             a = draw(rng, m, k)
             stored, b = store_as(draw(rng, k, n, scale=0.01), kind)  # with subnormals in float16
@@ -80,8 +90,8 @@ def attend_in_float64(attention, inputs, d_out):
 
 def attend(kernels, rng):
     packed = [(0, 1, 0, 1), (1, 17, 1, 17), (18, 99, 18, 99)]
-    cached = [(0, 1, 3, 20), (1, 3, 30, 401)]
-    long = [(0, 530, 0, 530)]
+    cached = [(0, 1, 3, 20), (1, 3, 30, 601)]
+    long = [(0, 730, 0, 730)]
     for documents, heads, groups, size, window in (
         (packed, 6, 2, 5, None),
         (packed, 1, 1, 33, 7),
@@ -100,11 +110,13 @@ def attend(kernels, rng):
 
 
 def normalize(kernels, rng):
-    for rows, width in (1, 3), (5, 17), (390, 31), (3, 1201):
-        x, d_y, weight = draw(rng, rows, width, scale=9), draw(rng, rows, width), draw(rng, width)
-        y, d_x = empty(rows, width), empty(rows, width)
+    for rows, width in (1, 3), (5, 17), (580, 31), (3, 1201):
+        x = draw(rng, rows, width, scale=9)
+        d_y = draw(rng, rows, width)
+        weight = draw(rng, width)
+        y, d_x = (empty(rows, width) for _ in range(2))
         kernels.rms_norm(x, weight, 0.25, y)
-        d_weight = kernels.differentiate_rms_norm(x, weight, 0.25, d_y, d_x, is_trained=True)
+        kernels.differentiate_rms_norm(x, weight, 0.25, d_y, d_x, d_weight := empty(width))
         scale = ((x.astype(float) ** 2).mean(1, keepdims=True) + 0.25) ** -0.5
         unit = x * scale
         yield y, unit * weight
@@ -135,7 +147,8 @@ def rotate(kernels, rng):
 
 def gate(kernels, rng):
     for count, scale in (1, 1), (67, 4), (1001, 150):
-        g, up, d_y = draw(rng, count, scale=scale), draw(rng, count), draw(rng, count)
+        g = draw(rng, count, scale=scale)
+        up, d_y = draw(rng, 2, count)
         x = g.astype(float)
         for (a, b), share in (
             ((1, 0), 1 / (1 + np.exp(-x))),
@@ -150,15 +163,14 @@ def gate(kernels, rng):
 
 
 def softmax(kernels, rng):
-    for rows, width, scale in (1, 1, 1), (3, 15, 90), (2, 385, 5), (2, 50_001, 12):
-        logits, factors = draw(rng, rows, width, scale=scale), draw(rng, rows)
+    for rows, width, scale in (1, 1, 1), (3, 15, 90), (2, 577, 5), (2, 50_001, 12):
+        logits = draw(rng, rows, width, scale=scale)
         weights = logits.copy()
-        logsumexps = kernels.softmax(weights)
+        logsumexps, *statistics = kernels.softmax(weights)
         yield weights, compute_softmax(logits.astype(float))
         yield logsumexps, np.logaddexp.reduce(logits.astype(float), 1)
-        expected = np.exp(logits.astype(float) - logsumexps[:, None]) * factors[:, None]
-        kernels.scale_softmax(logits, logsumexps, factors)
-        yield logits, expected
+        kernels.repeat_softmax(logits[:, width // 3 :], *statistics)
+        assert logits[:, width // 3 :].tobytes() == weights[:, width // 3 :].tobytes()
 
 
 def update(kernels, rng):

@@ -262,7 +262,7 @@ class Context:
 
         Lookups of `padding_idx` do not contribute to the gradient.
         """
-        return self._hooks.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
+        return self._hooks.vocabulary.VocabEmbedding(self.Sum, table, padding_idx, self._hooks.operators)
 
     def VocabCrossEntropy(  # noqa: N802
         self,
@@ -606,6 +606,11 @@ class Context:
     def _declare_cpu_independent(self) -> None:
         """State that the recipe uses only the CPU kernels, and operators whose results IEEE 754 defines."""
         self._hooks.is_cpu_independent = True
+
+    def _allow_joint_passes(self, padding: Sequence[int], max_tokens: int) -> None:
+        """Let micro-batches share a pass. `padding` has a value for each column of shape (samples, length)."""
+        self._hooks.joint_padding = padding
+        self._hooks.max_joint_tokens = max_tokens
 
     def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
         """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""

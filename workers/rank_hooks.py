@@ -1,6 +1,6 @@
 """The rank's side of a program's `Context`: the implementations that it provides, and what it collects."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,6 +62,9 @@ class RankHooks:
     """The choices of kernels during `build`, on which all ranks must agree."""
     is_cpu_independent: bool = False
     """Whether all of the program's arithmetic is bitwise identical on every CPU, for any number of threads."""
+    joint_padding: Sequence[int] = ()
+    """If micro-batches may share a pass, the value that pads each column. See workers/numerics/joining.py."""
+    max_joint_tokens: int = 0
     data_marks: set[str] = field(default_factory=set)
     """How `build` read its data files, as additions to the digest of the job's data."""
     marked: list[tuple[Any, int]] = field(default_factory=list)

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -32,7 +31,7 @@ from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
 from api.connection import drop_none
 from api.installation import require_full_installation
-from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, AliasError, rename_aliases, resolve_aliases
+from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
 from workers.common.jobfolder.jobfile import find_unbundled_paths, spec_from_command
 from workers.common.jobfolder.names import did_you_mean
 
@@ -144,9 +143,7 @@ def clone(
     stored = client.job(job)["spec"]
     _note_new_params(stored, changes or ())
     resumed = {"start_from": {"job": job}} if is_resumed else {}
-    body = rename_aliases(changed(stored | resumed, changes or ()))
-    with suppress(AliasError):  # the service reports it, unless it can lower the micro-batch size
-        body = resolve_aliases(body)
+    body = resolve_aliases(changed(stored | resumed, changes or ()))
     # A job shows `execution: graph` also if it is unset, and setting it is a change.
     chosen = {change.partition("=")[0].strip() for change in changes or ()} & {"execution"}
     fields = {name: value for name, value in body.items() if value != stored.get(name) or name in chosen}

@@ -125,8 +125,7 @@ def main() -> None:
     access = SourceAccess(sees_all_paths=body["is_one_machine"], inherited=body.get("inherited", {}))
     try:
         report = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access)
-        hidden = [name for name, field in Report.model_fields.items() if field.exclude]
-        result = report.model_dump() | {name: getattr(report, name) for name in hidden}
+        result = report.model_dump() | {"footprint": report.footprint}
     except Refusal as error:
         result = {"refusal": Message.of(error.reason).model_dump(), "field": error.field}
     json.dump(result, sys.stdout)

@@ -1,6 +1,5 @@
 """A lower bound of a recipe job's NPU memory, which names the options that fit before any weights are downloaded.
 
-On CPUs, a generous estimate limits the default micro-batch size.
 Each rank later checks its complete estimate (workers/memory).
 """
 
@@ -10,13 +9,11 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from api.finetune.report import Report
-from service.control.state.observation import Node
 from service.planning.devices import devices
 from service.planning.spread import count_cache_bytes, count_startup_bytes
 from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
-from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.settings import Params
 
 WEIGHT_BYTES = 4
@@ -27,11 +24,6 @@ UPDATE_BYTES = 4 + MOMENT_BYTES
 """Per parameter: the gradient and the two moments of AdamW, which optimizer sharding divides."""
 STATE_SHARE = 0.5
 """The fraction of an NPU's memory that a suggested layout fills with state. Activations and buffers need the rest."""
-PROCESS_BYTES = 500 * 10**6
-"""A rank on a CPU, without its model."""
-HIDDEN_ACTIVATIONS = 12
-MLP_ACTIVATIONS = 4
-"""The tensors of these two widths that a layer with adapters keeps for its backward pass, at the most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,25 +66,6 @@ def describe_size(
         startup=max(map(count_startup_bytes, traced)),
     )
     return {"trained_parameters": None if is_partly_frozen else model.weights, "footprint": asdict(footprint)}
-
-
-def estimate_host_memory(config: Config, weights: int, length: int) -> dict[str, int]:
-    """Return the fields of a report that `count_fitting_samples` reads, for samples of `length` tokens."""
-    width = max(config.hidden_size, config.num_attention_heads * config.head_dim)
-    scores = config.num_attention_heads * length
-    layer = HIDDEN_ACTIVATIONS * width + MLP_ACTIVATIONS * config.intermediate_size + scores
-    token = config.num_hidden_layers * layer + 2 * config.vocab_size  # the logits and their gradient
-    return {"rank_bytes": PROCESS_BYTES + WEIGHT_BYTES * weights, "sample_bytes": WEIGHT_BYTES * token * length}
-
-
-def count_fitting_samples(spec: JobFields, report: Report, nodes: Iterable[Node]) -> float:
-    """Return how many samples a rank on a CPU has memory for, on the node where it has the least. It may be inf."""
-    limits = [spec.resources.memory or math.inf]
-    for node in nodes:
-        if node.is_schedulable and node.total.get("memory"):
-            slots = node.total["CPU"] // spec.resources.cpu if spec.resources.cpu else math.inf
-            limits.append(node.total["memory"] / max(1, min(spec.max_ranks, slots)))
-    return (min(limits) - report.rank_bytes) / max(1, report.sample_bytes)
 
 
 def check_npu_memory(spec: JobFields, report: Report, npu_bytes: int | None) -> tuple[str, Reason] | None:

@@ -1,14 +1,10 @@
-"""The default micro-batch size, as pure functions of the request, the model and the data.
+"""The default micro-batch size on NPUs and of completions, as pure functions of the request, the model and the data.
 
-The host launches the same kernels for any number of tokens, so a short micro-batch leaves an NPU idle. There, and for
-completions, the size affects the weights. It therefore depends on the ranks only if they could not run it, and the
-stored spec has it. With the CPU kernels, it grows only where it does not affect the weights, and fits the ranks.
+The host launches the same kernels for any number of tokens, so a short micro-batch leaves the device idle. The size
+affects the weights. It therefore depends on the ranks only if they could not run it, and the stored spec has it.
 """
 
-from collections.abc import Iterable
-
 from api.finetune.devices import Choice
-from api.finetune.memory import count_fitting_samples
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Report
 from api.finetune.request import (
     Json,
@@ -18,8 +14,6 @@ from api.finetune.request import (
     read_fields,
     read_on_policy,
 )
-from service.admission.micro_batch import sums_per_sample
-from service.control.state.observation import Node
 from workers.common.jobfolder.aliases import MICRO_BATCH
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -31,14 +25,11 @@ MIN_ADVISED_FACTOR = 4
 """A note suggests a larger size if a micro-batch could have this many times its tokens."""
 
 
-def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report, nodes: Iterable[Node] = ()) -> Choice:
+def choose_micro_batch(request: RecipeRequest, spec: Json, report: Report) -> Choice:
     """Complete the spec of a new job."""
     fields = read_fields(spec)
     if fields is None or not _has_default_size(request) or fields.start_from:
         return Choice(spec)
-    if isinstance(spec.get("params"), dict) and sums_per_sample(fields.model_copy(update={"params": spec["params"]})):
-        size = _find_kernel_size(fields, report, nodes)
-        return Choice(_set_size(spec, size) if size > 1 else spec)
     is_on_npu = fields.resources.device == "npu"
     is_on_policy = read_on_policy(spec) is not None
     if not (is_on_npu or is_on_policy):
@@ -75,14 +66,6 @@ def keep_micro_batch(request: RecipeRequest, spec: Json, earlier: Json) -> Json:
 def _has_default_size(request: RecipeRequest) -> bool:
     is_given = request.micro_batch_size is not None or request.has_override(MICRO_BATCH, "shard_batch", "shards")
     return request.command == FINETUNE and not is_given
-
-
-def _find_kernel_size(fields: JobFields, report: Report, nodes: Iterable[Node]) -> int:
-    """Return the largest size that gives all model copies equally many micro-batches."""
-    if fields.layout.stages > 1 or fields.layout.choice == "auto":  # fewer micro-batches enlarge a pipeline's bubble
-        return 1
-    most = min(report.max_micro_batch_size or 1, count_fitting_samples(fields, report, nodes))
-    return _find_size(_count_samples(fields), max(1, count_model_copies(fields)), int(most))
 
 
 def _find_size(batch: int, count: int, most: int) -> int:

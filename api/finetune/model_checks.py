@@ -17,7 +17,6 @@ from workers.recipes.finetune.models import merge_config, read_config, read_teac
 from workers.recipes.finetune.models.config import PREDICTION_LAYERS, Config
 from workers.recipes.finetune.settings import Params, derive_teacher_params
 from workers.text.teacher import compare_tokenizers, fetch_teacher
-from workers.weights.huggingface.adapter_config import AdapterConfig, read_adapter_config
 from workers.weights.huggingface.extension import compare_base, fetch_parts, read_trainable_adapter
 from workers.weights.huggingface.token_rows import describe_own_rows, find_own_rows
 from workers.weights.huggingface.tokens import TOKENIZER, describe_changed_text, write_tokenizer
@@ -49,8 +48,6 @@ class CheckedModel:
     """The sizes of the published model, or None if the planner cannot count them."""
     config: Config
     notes: tuple[Reason, ...] = ()
-    adapter: AdapterConfig | None = None
-    """The settings of the adapter that the job continues."""
 
 
 def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
@@ -77,8 +74,7 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         *describe_own_rows(own_rows, new_ids, params.add_tokens),
         *describe_changed_text(scratch, params.add_tokens),
     )
-    settings = read_adapter_config(adapter.folder) if adapter else None
-    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), shape, config, notes, settings)
+    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), shape, config, notes)
 
 
 def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> tuple[Transformer | None, list[Reason]]:

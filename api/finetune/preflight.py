@@ -5,25 +5,14 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
-from api.finetune.memory import describe_size, estimate_host_memory
+from api.finetune.memory import describe_size
 from api.finetune.model_checks import CheckedModel, check_model, check_teacher
 from api.finetune.pretrain_checks import check_pretraining
-from api.finetune.report import (
-    MAX_KERNEL_TOKENS,
-    MAX_MICRO_BATCH_TOKENS,
-    MAX_RECORDS,
-    Message,
-    Refusal,
-    Report,
-    Span,
-    refusing,
-)
+from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Refusal, Report, Span, refusing
 from api.finetune.request import count_model_copies
 from api.finetune.reward_checks import check_answers, check_reasoning, check_reward, create_reward_test
 from api.finetune.source_checks import SourceAccess
-from service.admission.micro_batch import sums_per_sample
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
@@ -108,43 +97,15 @@ def _check_training(
     return report.model_copy(update={"notes": notes, **describe_size(spec, params, shape, teacher)})
 
 
-def _limit_micro_batch(
-    spec: JobFields, params: Params, model: CheckedModel, found: Preview | None = None
-) -> dict[str, Any]:
-    """Return the fields of a report from which the default micro-batch size is chosen."""
-    if not sums_per_sample(spec):
-        return {"max_micro_batch_size": _find_max_micro_batch_size(params, model, found)}
-    counts = found.counts if found and _is_read_completely(found) else None
-    has_single_records = counts and counts.train_samples + counts.validation_samples == counts.documents
-    is_unpacked = params.pack is False or has_single_records
-    if not (is_unpacked and model.shape and _has_per_sample_gradients(spec, model)):
-        return {"max_micro_batch_size": 1}
-    length = counts.length if counts else params.length
-    memory = estimate_host_memory(model.config, int(model.shape.weights), length)
-    return {"max_micro_batch_size": max(1, MAX_KERNEL_TOKENS // length), **memory}
+def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Preview | None = None) -> int:
+    """Return how many of the longest samples have at most MAX_MICRO_BATCH_TOKENS.
 
-
-def _is_read_completely(found: Preview) -> bool:
-    """A dry run reads more records than the service, so the data counts only if both read all of it."""
-    return found.is_complete and found.counts.records + found.counts.skipped < MAX_RECORDS
-
-
-def _has_per_sample_gradients(spec: JobFields, model: CheckedModel) -> bool:
-    """Return whether the kernels compute all of the model's gradients. A continued adapter has settings of its own."""
-    if model.config.experts or model.config.delta_net:
-        return False
-    if model.adapter is None:
-        return True
-    has_dropout = model.adapter.lora_dropout and spec.params.get("lora_dropout") is None
-    return not has_dropout and not model.adapter.modules_to_save
-
-
-def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Preview | None) -> int:
-    """Return how many of the longest samples have at most MAX_MICRO_BATCH_TOKENS."""
+    A dry run reads more records than the service, so the data counts only if both read all of it.
+    """
     if model.config.experts:  # the load-balancing loss depends on the samples that share a micro-batch
         return 1
     length = params.length
-    if found and _is_read_completely(found):
+    if found and found.is_complete and found.counts.records + found.counts.skipped < MAX_RECORDS:
         length = found.counts.length
     elif found and found.prompts:  # both have read these, and `length` is usually far above all prompts
         length = max(len(each.ids) for each in found.prompts)
@@ -159,7 +120,8 @@ def _check_data(
     held_out = [params.validation_data] if params.validation_data else []
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
         notes = [Message.of(Reason.of("finetune_data_unchecked"))]
-        return Report(revision=model.revision, notes=notes, **_limit_micro_batch(spec, params, model))
+        size = _find_max_micro_batch_size(params, model)
+        return Report(revision=model.revision, notes=notes, max_micro_batch_size=size)
     with refusing("data"):
         batch = spec.micro_batch_count * spec.shard_batch
         options = select_objective(params).select_text_options(model.vocab_size, batch)
@@ -184,8 +146,8 @@ def _check_data(
         counts=asdict(found.counts),
         skipped=dict(found.skipped),
         notes=[Message.of(note) for note in (*findings, *extent)],
+        max_micro_batch_size=_find_max_micro_batch_size(params, model, found),
         reward_test=test,
-        **_limit_micro_batch(spec, params, model, found),
     )
 
 

@@ -16,8 +16,6 @@ MAX_RECORDS = 1000
 """The records that the service reads to check a job."""
 MAX_MICRO_BATCH_TOKENS = 2048
 """The most tokens, with padding, that a default micro-batch of several samples has."""
-MAX_KERNEL_TOKENS = 320
-"""The same with the CPU kernels, whose fixed cost per micro-batch is then small."""
 
 
 class Message(BaseModel):
@@ -113,17 +111,12 @@ class Report(BaseModel):
     trained_parameters: int | None = None
     """The model's size, if all of it is trained."""
     max_micro_batch_size: int | None = None
-    """In fine-tuning, the most samples that a micro-batch gets by default on an NPU, with the CPU kernels, or if it
-    holds completions."""
+    """In fine-tuning, the most samples that a micro-batch on an NPU, or one of completions, gets by default."""
     plan: Plan | None = None
     """Only for pretraining."""
     reward_test: RewardTest | None = None
     footprint: SkipJsonSchema[dict[str, float]] = Field(default={}, exclude=True)
     """The fields of a `Footprint` in memory.py. A response omits them, and its schema would list that class."""
-    rank_bytes: SkipJsonSchema[int] = Field(default=0, exclude=True)
-    """With the CPU kernels, a generous estimate of a rank's memory without activations."""
-    sample_bytes: SkipJsonSchema[int] = Field(default=0, exclude=True)
-    """Likewise for the activations of the longest sample."""
 
 
 class Refusal(ValueError):

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 
 from pydantic import ValidationError
 
-from service.admission.micro_batch import sums_per_sample
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_RANKS
 from workers.common.spec.model import JobFields, JobSpec, Layout, check_replica_multiple, find_sharding_conflicts
@@ -44,8 +43,6 @@ def check_scale_request(job: str, spec: JobSpec, ranks: int) -> Reason | None:
         return problem
     if spec.min_ranks <= ranks <= spec.max_ranks:
         return check_replica_multiple(ranks, spec.layout.ranks)
-    if sums_per_sample(spec):  # a job that resumes this one gets smaller micro-batches if it needs them
-        spec = spec.model_copy(update={"shards": spec.micro_batch_count * spec.shard_batch, "shard_batch": 1})
     if ranks > spec.busy_ranks and not spec.script:
         batch = ranks * spec.shard_batch
         return Reason.of("scale_above_shards", shards=spec.micro_batch_count, job=job, count=ranks, batch=batch)

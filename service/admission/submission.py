@@ -19,7 +19,6 @@ from workers.common.spec.model import StartFrom
 from workers.common.spec.secret_names import check_clashes
 from workers.common.spec.validation import SpecDraft, check_labels, check_resources
 from workers.common.storage.lineage import Checkpoint
-from workers.numerics.numeric_class import can_split_micro_batches
 from workers.numerics.sampling import Sampling
 
 
@@ -135,8 +134,6 @@ def _check_sampling_matches(draft: SpecDraft, start: Checkpoint) -> Iterator[Jso
         "shuffle": spec.shuffle,
     }
     source_sampling = {"shuffle": True} | source_sampling  # checkpoints omit the default
-    if can_split_micro_batches(start.manifest["head"], spec.micro_batch_count, spec.shard_batch):
-        del own_sampling["shards"], own_sampling["shard_batch"]
     for field, value in own_sampling.items():
         # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)

@@ -11,7 +11,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from service.admission.micro_batch import lower_micro_batch
 from service.control.sweep import HalvingSchedule
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import as_text, changed
@@ -178,7 +177,7 @@ def _draw(values: list[Any] | Range, key: str) -> Any:
 def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> Iterator[JobSpec]:
     """Yield a trial's job for each seed. Raises InvalidFields, or ValueError for a field that cannot be set."""
     changes = [f"{name}={json.dumps(value)}" for name, value in values.items() if not name.startswith("-")]
-    fields = lower_micro_batch(base, changed(sweep.job, changes))
+    fields = changed(sweep.job, changes)
     options = [word for name, value in values.items() if name.startswith("-") for word in _format_option(name, value)]
     if options:
         fields = fields | {"script": [*base.script, *options]}

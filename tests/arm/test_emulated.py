@@ -8,6 +8,8 @@ import pytest
 
 from service.settings import ROOT
 from tests.arm.measure import STEPS
+from tests.kernel_cases import DIGESTS
+from tests.numerics.kernel_jobs import HASHES
 from workers.common.wire.findings import END, parse_findings
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(7200)]
@@ -59,3 +61,12 @@ def test_every_thread_of_a_rank_flushes_subnormals(python, machine, tmp_path):
     found = measure(python, machine, "subnormals", tmp_path)
     assert found.pop("unpinned") == 256 * 256
     assert found == dict.fromkeys(found, 0)
+
+
+def test_the_cpu_kernels_have_the_results_of_x86():
+    assert json.loads(subprocess.check_output([PYTHON, "-m", "tests.kernel_cases"], cwd=ROOT)) == DIGESTS
+
+
+def test_jobs_on_the_cpu_kernels_have_the_hashes_of_x86(tmp_path):
+    output = subprocess.check_output([PYTHON, "-m", "tests.numerics.kernel_jobs", tmp_path], cwd=ROOT, text=True)
+    assert json.loads(output.splitlines()[-1]) == HASHES

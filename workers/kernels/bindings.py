@@ -33,13 +33,13 @@ SIGNATURES = {
     "gate": (4, 2),
     "differentiate_gate": (6, 2),
     "softmax": (5, 0),
-    "scale_softmax": (6, 0),
+    "repeat_softmax": (6, 0),
     "adamw": (5, 5),
 }
 """Each function takes this many integers or pointers, and then this many floats."""
 WEIGHT_TYPES = {"float32": 0, "bfloat16": 1, "uint16": 1, "float16": 2}
 """The values of `Type` in matmul.h. NumPy knows bfloat16 only after MindSpore is imported, so uint16 stands for it."""
-CHAIN = 384
+CHAIN = 576
 """See arithmetic.h."""
 MIN_THREAD_PRODUCTS = 1 << 23
 """Waking a thread takes longer than fewer multiplications."""
@@ -85,7 +85,7 @@ class Kernels:
         are_matrices = a.ndim == 2 and b.ndim == 2
         require(are_matrices and (len(a), a.shape[1], n) == (m, *b.shape), "shapes (m, k), (k, n), (m, n)", a, b, out)
         b_type = _find_type_number(b.dtype)
-        require(a.dtype == FLOAT32 and b_type is not None, f"float32 times one of {', '.join(WEIGHT_TYPES)}", a, b)
+        require(a.dtype == FLOAT32 and b_type is not None, "float32 times float32, bfloat16 or float16", a, b)
         left = len(b), get_address(a), *a.strides
         right = get_address(b)
         result = get_address(out)
@@ -117,16 +117,16 @@ class Kernels:
         self._library.rms_norm(*inputs, get_output(out, x.shape, x, weight), eps)
 
     def differentiate_rms_norm(  # noqa: PLR0913
-        self, x: Array, weight: Array, eps: float, d_out: Array, d_x: Array, *, is_trained: bool
-    ) -> Array | None:
-        """Write the gradient of `x`, and return that of the weight if it `is_trained`."""
+        self, x: Array, weight: Array, eps: float, d_out: Array, d_x: Array, d_weight: Array | None = None
+    ) -> None:
+        """Write the gradient of `x`, and that of the weight if it is wanted."""
         arguments = *_get_norm_inputs(x, weight), get_input(d_out, x.shape), get_output(d_x, x.shape, x, weight, d_out)
-        if not is_trained:
+        if d_weight is None:
             self._library.differentiate_rms_norm(*arguments, 0, eps)
-            return None
-        total, *others = np.zeros((len(x) // CHAIN + 1, len(weight)), FLOAT32)
-        self._library.differentiate_rms_norm(*arguments, get_address(total), eps)
-        return sum(others, total)
+            return
+        chains = np.zeros((len(x) // CHAIN + 1, len(weight)), FLOAT32)
+        self._library.differentiate_rms_norm(*arguments, get_address(chains), eps)
+        d_weight[...] = sum(chains[1:], chains[0])
 
     def rotate(  # noqa: PLR0913
         self, x: Array, table: Array, positions: Array, out: Array, *, is_interleaved: bool, is_inverse: bool = False
@@ -155,24 +155,25 @@ class Kernels:
         self._library.differentiate_gate(gate.size, *(get_input(x, gate.shape) for x in inputs), *outputs, *factors)
 
     def softmax(self, x: Array) -> Array:
-        """Replace each row by its softmax, and return the rows' logsumexps."""
+        """Replace each row by its softmax. Return three rows: the logsumexps, maxima and normalizing factors."""
         stride = get_row_stride(x)
-        logsumexps = np.empty(len(x), FLOAT32)
-        self._library.softmax(*x.shape, stride, get_address(x), get_address(logsumexps))
-        return logsumexps
+        statistics = np.empty((3, len(x)), FLOAT32)
+        self._library.softmax(*x.shape, stride, get_address(x), get_address(statistics))
+        return statistics
 
-    def scale_softmax(self, x: Array, logsumexps: Array, factors: Array) -> None:
-        """Replace each row by exp(x - logsumexp) × factor."""
-        stride = get_row_stride(x, logsumexps, factors)
-        columns = get_input(logsumexps, (len(x),)), get_input(factors, (len(x),))
-        self._library.scale_softmax(*x.shape, stride, get_address(x), *columns)
+    def repeat_softmax(self, x: Array, maxima: Array, factors: Array) -> None:
+        """Replace some columns of logits by what `softmax` has computed for them."""
+        stride = get_row_stride(x, maxima, factors)
+        columns = get_input(maxima, (len(x),)), get_input(factors, (len(x),))
+        self._library.repeat_softmax(*x.shape, stride, get_address(x), *columns)
 
     def adamw(self, state: Sequence[Array], gradient: Array, coefficients: Sequence[float]) -> None:
         """Update a weight and its two moments. See rows.c for the five coefficients."""
         weight, mean, square = state
         shape = gradient.shape
-        outputs = get_output(weight, shape, gradient), get_output(mean, shape, gradient, weight)
-        outputs += (get_output(square, shape, gradient, weight, mean),)
+        outputs = [
+            get_output(each, shape, gradient, *state[:index]) for index, each in enumerate((weight, mean, square))
+        ]
         self._library.adamw(gradient.size, *outputs, get_input(gradient, shape), *coefficients)
 
     def _run_attention(self, attention: Attention, inputs: Sequence[Array], outputs: Sequence[int]) -> None:

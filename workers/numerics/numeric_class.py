@@ -1,7 +1,6 @@
 """The entries of a numeric class: those that depend on the machine, and those that all ranks of any job must share."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from workers.common.wire.protocol import THREAD_POOL
 
@@ -39,18 +38,6 @@ def generalize_cpu(numeric_class: Mapping[str, str]) -> dict[str, str]:
 def is_cpu_independent(numeric_class: Mapping[str, str]) -> bool:
     """Return whether a class is a result of `generalize_cpu`."""
     return numeric_class.get("device") == ANY_CPU["device"]
-
-
-def can_split_micro_batches(head: Mapping[str, Any], count: int, size: int) -> bool:
-    """Return whether a job may resume from a checkpoint with `count` smaller micro-batches of `size` per step.
-
-    With the CPU kernels, the default size depends on the ranks, so a job with more ranks needs a smaller one.
-    """
-    stored = head["sampling"]
-    is_plain = not stored.get("is_stream") and not stored.get("drop_remainder") and stored.get("group_size", 1) == 1
-    is_split = stored["shard_batch"] > size and stored["shard_batch"] % size == 0
-    has_same_batch = stored["shards"] * stored["shard_batch"] == count * size
-    return CPU_KERNELS in head.get("class", {}) and is_plain and is_split and has_same_batch
 
 
 def list_platform_changes(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:

@@ -23,7 +23,7 @@ from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.rank.converting import list_half_stored, load_converted
-from workers.rank.resuming import find_data_change, read_ledger
+from workers.rank.resuming import find_data_change
 from workers.weights.index import Origins
 
 FIRST_VERSION_WITH_REPEATS = 4
@@ -56,7 +56,7 @@ def restore(  # noqa: PLR0913
     loaded = load_newest(storage, plan.job, plan.restore.below, select, suspects=suspects)
     if loaded.number:
         state.step = loaded.step
-        state.ledger = read_ledger(loaded.head, loaded.step, sampling)
+        state.ledger = bytes.fromhex(loaded.head["ledger"])
         state.epoch_ledger = bytes.fromhex(loaded.head["epoch_ledger"])
     for name in state.averaged:
         if AVERAGE_PREFIX + name not in loaded.tensors:  # an average starts at the weights

@@ -5,7 +5,7 @@ Checkpoints therefore record digests of the initial values, which tell such stat
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import fields, replace
+from dataclasses import fields
 
 import msgspec
 import numpy as np
@@ -15,9 +15,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Json
 from workers.data.stream import StreamSampling
-from workers.numerics.ledger import expected_ledger
 from workers.numerics.lr_schedule import RemainingSchedule
-from workers.numerics.numeric_class import can_split_micro_batches
 from workers.numerics.optimizer_state import HYPERPARAMETER, RATE
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
@@ -75,27 +73,10 @@ def _has_same_rates(state: State, recorded: Mapping[str, str]) -> bool:
 
 def find_data_change(head: Json, step: int, mine: Sampling) -> Reason | None:
     """Return why the data position in the manifest of a step's checkpoint does not apply to this job."""
-    change = describe_sampling_change(_read_sampling(head, mine), mine)
+    change = describe_sampling_change(msgspec.convert(head["sampling"], Sampling), mine)
     if change is None and isinstance(mine, StreamSampling):
         return mine.find_difference(head["mixture"], step)
     return change
-
-
-def read_ledger(head: Json, step: int, mine: Sampling) -> bytes:
-    """Return a checkpoint's ledger. It hashes micro-batches, so a correct one is recomputed if this job splits them."""
-    ledger = head["ledger"]
-    if can_split_micro_batches(head, mine.shards, mine.shard_batch):
-        dropped = head.get("history", {}).get("dropped", ())
-        if ledger == expected_ledger(Sampling(**head["sampling"]), step, dropped):
-            ledger = expected_ledger(_read_sampling(head, mine), step, dropped) or ledger
-    return bytes.fromhex(ledger)
-
-
-def _read_sampling(head: Json, mine: Sampling) -> Sampling:
-    """Return a checkpoint's sampler settings, with this job's micro-batches if it may split the stored ones."""
-    theirs = msgspec.convert(head["sampling"], Sampling)
-    is_split = can_split_micro_batches(head, mine.shards, mine.shard_batch)
-    return replace(theirs, shards=mine.shards, shard_batch=mine.shard_batch) if is_split else theirs
 
 
 def describe_sampling_change(theirs: Sampling, mine: Sampling) -> Reason | None:

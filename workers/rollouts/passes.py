@@ -153,9 +153,9 @@ class PolicyRunner(Runner):
     def _sample_on_host(self, hidden: Array, table: Array, noise: Noise) -> Array:
         if self._kernels is None:
             return sample_partition(multiply(hidden, table), noise)
-        [logits] = self._kernels.project(np.ascontiguousarray(hidden), self._kernels.Projection(table))
+        [logits] = self._kernels.project(hidden, self._kernels.Projection(table))
         result = sample_partition(logits, noise)
-        result[2] = self._kernels.kernels.softmax(logits)  # the logsumexp that training computes
+        result[2] = self._kernels.kernels.softmax(logits)[0]  # the logsumexp that training computes
         return result
 
     def _sample_on_device(self, cell: Any, hidden: Tensor, noise: Noise) -> Tensor:

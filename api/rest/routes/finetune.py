@@ -41,7 +41,6 @@ from api.rest.routes.submit import (
     submit_draft,
 )
 from api.rest.schemas import Submitted
-from service.admission.micro_batch import lower_micro_batch
 from service.admission.submission import read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
@@ -160,7 +159,7 @@ def _submit_request(
         report = Report()
     else:
         report = check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
-        sized = choose_micro_batch(request, choice.spec, report, Supply.load(back).list_matching(draft.fields))
+        sized = choose_micro_batch(request, choice.spec, report)
         draft = SpecDraft.of(sized.spec | {"bundle": digest})
         notes = [*notes, *sized.notes]
     memory_notes = _check_memory(draft.fields, report, back)
@@ -206,7 +205,7 @@ def _keep_choices(request: RecipeRequest, spec: Json, job: str, back: Backend) -
     earlier = back.queries.job(job)["spec"]
     spec = inherit_lora_targets(spec, earlier, read_bundle(earlier["bundle"], back))
     spec = keep_micro_batch(request, keep_kernels(spec, earlier), earlier)
-    return keep_device(request, lower_micro_batch(SpecDraft.of(earlier).fields, spec), job, earlier)
+    return keep_device(request, spec, job, earlier)
 
 
 def _check_memory(spec: JobFields, report: Report, back: Backend) -> list[Reason]:

@@ -31,7 +31,6 @@ from api.rest.body_limits import MAX_STRING_CHARACTERS
 from api.rest.problems import Problem
 from api.rest.schemas import Bundle, Submitted, Written
 from service.admission.checkpoints import explain_earlier_start
-from service.admission.micro_batch import lower_micro_batch
 from service.admission.submission import check_steps_remain, check_submission, check_team, read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
@@ -173,7 +172,7 @@ def clone(
     original = SpecDraft.of(stored).fields
     if "start_from" in wanted and uses_kernels(original):  # new `params` may omit what submission has added
         wanted = keep_kernels(wanted, stored)
-    draft = SpecDraft.of(update_kept_steps(original, lower_micro_batch(original, wanted)))
+    draft = SpecDraft.of(update_kept_steps(original, wanted))
     may_lack_rewards = changes.keys() & {"params", "data"} and draft.knows("bundle", "params", "data")
     if may_lack_rewards and draft.fields.params.get("reward"):
         missing = list_missing_rewards(draft.fields, read_bundle(draft.fields.bundle, back) or b"")

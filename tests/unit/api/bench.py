@@ -90,11 +90,11 @@ class Bench(Databases):
         headers = {} if key is None else {"idempotency-key": key}
         return (by or self.user).post("/v1/jobs", json=SPEC | {"bundle": self.upload()} | changes, headers=headers)
 
-    def save(self, job: str, entries: Json | None = None) -> None:
-        """Save a checkpoint of the job at step 4, with one shard. `entries` are added to its head."""
+    def save(self, job: str) -> None:
+        """Save a checkpoint of the job at step 4, with one shard."""
         self.storage.put(f"jobs/{job}/saves/one/piece", b"state")
         piece = {"key": f"jobs/{job}/saves/one/piece", "size": 5, "sha256": bundle.digest_of(b"state")}
-        head = {"sampling": asdict(Sampling(64, SPEC["shards"], SPEC["shard_batch"], 0))} | (entries or {})
+        head = {"sampling": asdict(Sampling(64, SPEC["shards"], SPEC["shard_batch"], 0))}
         body = {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece], "head": head}
         publish(self.storage, job, body)
 

@@ -5,19 +5,10 @@ import pytest
 
 from tests.messages import has_code, pattern
 from workers.common.errors import ProgramError
-from workers.numerics.ledger import expected_ledger
-from workers.numerics.numeric_class import CPU_KERNELS
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Setting, State
-from workers.rank.resuming import (
-    apply_settings,
-    describe_sampling_change,
-    digest_settings,
-    digest_tensors,
-    find_data_change,
-    read_ledger,
-)
+from workers.rank.resuming import apply_settings, describe_sampling_change, digest_settings, digest_tensors
 
 RATE = "optimizer/learning_rate"
 
@@ -77,15 +68,3 @@ def test_a_changed_sampler_is_described_by_field():
     assert has_code(describe_sampling_change(theirs, Sampling(48, 4, 2, 0)), "resume_other_samples", theirs=40, mine=48)
     reason = describe_sampling_change(theirs, Sampling(40, 4, 2, 0, drop_remainder=True))
     assert has_code(reason, "refused_versions", theirs="drop_remainder=False", mine="drop_remainder=True")
-
-
-def test_a_job_with_cpu_kernels_may_split_the_micro_batches_and_keeps_a_valid_ledger():
-    theirs = Sampling(39, 1, 4, 0)
-    mine = Sampling(39, 4, 1, 0)
-    head = {"sampling": theirs.to_json(), "class": {CPU_KERNELS: "1"}, "ledger": expected_ledger(theirs, 12)}
-    assert find_data_change(head, 12, mine) is None
-    assert read_ledger(head, 12, mine).hex() == expected_ledger(mine, 12) != head["ledger"]
-    assert read_ledger(head | {"ledger": "00"}, 12, mine) == b"\0", "a wrong ledger must stay wrong"
-    assert has_code(find_data_change(head | {"class": {}}, 12, mine), "refused_versions")
-    for other in (Sampling(39, 8, 1, 0), Sampling(39, 4, 1, 1)):
-        assert has_code(find_data_change(head, 12, other), "refused_versions")

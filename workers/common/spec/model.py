@@ -570,8 +570,7 @@ class JobFields(Section):
     """Exponential restart backoff per failure kind: `initial` seconds, doubled after each failure, up to `most`."""
     start_from: StartFrom | None = None
     """Resume from another job's checkpoint, including its step, optimizer state and data position. shards,
-    shard_batch, seed and shuffle must match that job, except that a fine-tuning job with CPU kernels and without
-    rollouts may divide its global batch into smaller micro-batches.
+    shard_batch, seed and shuffle must match that job.
     """
     scaling: Scaling = Scaling()
     """Growth beyond ranks.initial."""

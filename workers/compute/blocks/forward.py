@@ -52,7 +52,6 @@ from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import has_backward_hook, is_lazily_inlined
 from workers.compute.internals.memory_pool import use_huge_pages
-from workers.compute.operators.kernels.tape import counting_samples
 from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.eager_checks import find_draws, read_generators, refusing_random_operators
 from workers.compute.tensor_parallel.sums import Sum
@@ -170,11 +169,7 @@ class ForwardPass:
         """Route the calls of cells through this pass. The compiler reads `construct`, and is not affected."""
         self._is_intercepting = True
         try:
-            with (
-                nullcontext() if self._is_patched else self.patching(),
-                running_eagerly(records=self.is_training),
-                counting_samples(self.batch.samples),
-            ):
+            with nullcontext() if self._is_patched else self.patching(), running_eagerly(records=self.is_training):
                 yield
         finally:
             self._is_intercepting = False

@@ -25,7 +25,9 @@ from workers.compute.transport.pipeline import Boundary, Pipe, to_array
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.anomalies import list_non_finite
+from workers.numerics.joining import MAX_JOINED, choose_passes, divide_subtree, join_columns, running_jointly
 from workers.numerics.mesh import RankGroups
+from workers.numerics.reduction import Subtree, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
@@ -124,6 +126,9 @@ class PassRunner:
         self.weight_exchange: WeightExchange | None = None
         """Set if the weights are sharded."""
         self.rollouts: RolloutSource | None = None
+        self.max_joint_tokens = 0
+        """The size up to which micro-batches share a pass. See workers/numerics/joining.py."""
+        self._own_executor = executor
         self._page: ActivityPage | None = None
         self._stages = model.mesh.virtual_stages
         self._last_stage = model.mesh.stage_count - 1
@@ -176,8 +181,13 @@ class PassRunner:
     ) -> tuple[MicroBatchRecord, ...]:
         """Give `sums` the gradients of the micro-batches [begin, end), and return the records of this rank's passes."""
         end = min(micro_batches[1], self.sampling.occupied(step))
+        is_observed = self.executor is not self._own_executor  # an observer records single micro-batches
         with self.serving_weights(sums, self.sampling.occupied(step)):
-            records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
+            if self.max_joint_tokens and not is_observed:
+                nodes = cover(self.sampling.occupied(step), micro_batches[0], end)
+                records = tuple(self._run_joint_passes(nodes, sums, load, poll))
+            else:
+                records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
         self.end_exchanges()
         return records
 
@@ -263,6 +273,43 @@ class PassRunner:
             if run == len(self._stages) - 1:
                 self.clock.micro_batch_count += 1
                 yield self._make_record(batch, result)
+
+    def _run_joint_passes(
+        self,
+        nodes: Sequence[Subtree],
+        sums: GradientAccumulator,
+        load: Callable[[int, int], MicroBatch],
+        poll: Callable[[], None],
+    ) -> Iterator[MicroBatchRecord]:
+        """Yield the records of `_run_schedule`, for a rank that holds the whole network."""
+        for begin, end in (each for node in nodes for each in divide_subtree(node, MAX_JOINED)):
+            batches = []
+            metrics = []
+            for micro_batch in range(begin, end):
+                batches.append(load(micro_batch, 0))
+                metrics.append(self._hooks.take_metrics())
+            for node in choose_passes(begin, [batch.arrays[0].shape for batch in batches], self.max_joint_tokens):
+                poll()
+                together = batches[node[0] - begin : node[1] - begin]
+                results = self._run_jointly(node, together, sums)
+                self.clock.micro_batch_count += len(together)
+                for batch, result in zip(together, results, strict=True):
+                    self._hooks.merge_metrics(metrics.pop(0))
+                    yield self._make_record(batch, result)
+
+    def _run_jointly(
+        self, node: Subtree, batches: Sequence[MicroBatch], sums: GradientAccumulator
+    ) -> list[BackwardResult]:
+        def accumulate(slot: str, total: Value) -> None:
+            self._time_accumulation(sums.push_piece, slot, node, 0, to_host(total).reshape(-1))
+
+        arrays = join_columns([each.arrays for each in batches], self._hooks.joint_padding)
+        batch = replace(batches[0], samples=len(arrays[0]), arrays=arrays, accumulate=accumulate)
+        self.last_batch = arrays
+        with running_jointly(len(batches), arrays[:-1]) as joint:
+            self._backward(self._forward(batch, 0, 0.0), 0, len(batches), range(*node))
+        losses, weights = joint.totals[:2]  # recomputation may add the same again
+        return [BackwardResult(None, *each) for each in zip(losses, weights, strict=True)]
 
     def _gathering(self, run: int, backward: range | None = None) -> AbstractContextManager[None]:
         """Return the context of a forward pass, or of the backward pass of a round's micro-batches."""

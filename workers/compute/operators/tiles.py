@@ -34,6 +34,11 @@ class TileSampler:
         self._is_generated: Callable[[Tensor], bool] | None = None
         self._skipped_seconds = 0.0
 
+    @property
+    def is_sampling(self) -> bool:
+        """Whether a startup pass is running."""
+        return self._is_generated is not None
+
     @contextmanager
     def sampling(self, is_generated: Callable[[Tensor], bool]) -> Iterator[None]:
         """Sample within the context. Only the weights that are generated may stay partly unread."""

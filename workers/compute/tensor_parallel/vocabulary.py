@@ -69,8 +69,11 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
 class EmbeddingPartition(TablePartition):
     """Looks up the ids in its range."""
 
-    def __init__(self, tables: Sequence[Parameter], index: int, padding_idx: int | None) -> None:
+    def __init__(
+        self, tables: Sequence[Parameter], index: int, padding_idx: int | None, cpu_kernels: Any = None
+    ) -> None:
         super().__init__(tables, index)
+        self.cpu_kernels = cpu_kernels
         if padding_idx is not None and padding_idx < 0:
             padding_idx += self.vocab_size
         self.padding_idx = padding_idx
@@ -87,6 +90,8 @@ class EmbeddingPartition(TablePartition):
 
     def look_up(self, rows: Tensor) -> Tensor:
         """Return rows of the partition. CANN would compile `gather` and its gradient for each shape."""
+        if self.cpu_kernels is not None:
+            return self.cpu_kernels.look_up(self.weight, rows)
         if self.has_half_storage:
             return read_rows(self.weight, rows)
         if self.is_eager_ascend:
@@ -135,9 +140,18 @@ def _number_rows(count: int) -> Tensor:
 class VocabEmbedding(nn.Cell):  # type: ignore[misc]
     """See Context.VocabEmbedding."""
 
-    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter], padding_idx: int | None = None) -> None:
+    def __init__(
+        self,
+        make_sum: SumFactory,
+        tables: Sequence[Parameter],
+        padding_idx: int | None = None,
+        operators: OperatorSelector | None = None,
+    ) -> None:
         super().__init__()
-        self.partitions = make_sum([EmbeddingPartition(tables, index, padding_idx) for index in range(len(tables))])
+        cpu_kernels = operators.cpu_kernels if operators else None
+        self.partitions = make_sum(
+            [EmbeddingPartition(tables, index, padding_idx, cpu_kernels) for index in range(len(tables))]
+        )
 
     def construct(self, ids: Tensor) -> Tensor:
         """Return the embeddings."""
@@ -164,7 +178,7 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         if not (isinstance(z_loss, int | float | np.number) and 0 <= z_loss < math.inf):
             raise ProgramError(Reason.of("vocabulary_z_loss", value=repr(z_loss)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
-        self.cpu_kernels = operators and operators.cpu_kernels
+        self.cpu_kernels = operators.cpu_kernels if operators else None
         size = DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size
         self.chunked = self.cpu_kernels or _create_chunked(size, operators)
         self.ignore_index = ignore_index
@@ -193,7 +207,9 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         losses = losses * weights
         if self.reduction == "none":
             return losses.reshape(shape)
-        return losses.sum() if self.cpu_kernels is None else self.cpu_kernels.sum(losses), weights.sum()
+        if self.cpu_kernels is None:
+            return losses.sum(), weights.sum()
+        return self.cpu_kernels.sum(losses), self.cpu_kernels.sum(weights)
 
 
 def _create_chunked(chunk_size: int, operators: OperatorSelector | None) -> nn.Cell:

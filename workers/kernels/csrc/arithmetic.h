@@ -7,9 +7,7 @@
 #include <stdint.h>
 
 /* The terms of one chain of additions. One chain over a whole vocabulary would lose a decimal digit. */
-#ifndef CHAIN
-#define CHAIN 384
-#endif
+#define CHAIN 576
 /* The interleaved partial sums of a row. */
 #define LANES 16
 /* Smaller exponentials are zero, so that products with them are rarely subnormal, which is slow. */

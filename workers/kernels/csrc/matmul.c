@@ -8,29 +8,23 @@
 
 #if defined(__AVX512F__)
 #define WIDTH 16
-#ifndef TILE_ROWS
 #define TILE_ROWS 12
 #define TILE_VECTORS 2
-#endif
-#ifndef BLOCK_ROWS
 #define BLOCK_ROWS 264
-#endif
 #define LOW_HALVES 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23
 #define HIGH_HALVES 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31
 #elif defined(__AVX2__)
 #define WIDTH 8
 #define TILE_ROWS 6
 #define TILE_VECTORS 2
-#ifndef BLOCK_ROWS
-#define BLOCK_ROWS 168
-#endif
+#define BLOCK_ROWS 144
 #define LOW_HALVES 0, 8, 1, 9, 2, 10, 3, 11
 #define HIGH_HALVES 4, 12, 5, 13, 6, 14, 7, 15
 #else
 #define WIDTH 4
 #define TILE_ROWS 6
 #define TILE_VECTORS 4
-#define BLOCK_ROWS 168
+#define BLOCK_ROWS 144
 #define LOW_HALVES 0, 4, 1, 5
 #define HIGH_HALVES 2, 6, 3, 7
 #endif

@@ -79,23 +79,26 @@ static double logarithm(double x) {
     return 2 * z * series + halvings * 0.6931471805599453;
 }
 
-/* Replace each row by its softmax, and write its logsumexp. The rows are `stride` floats apart. */
-EXPORT void softmax(long rows, long width, long stride, float *x, float *logsumexps) {
+/* Replace each row by its softmax. The rows are `stride` floats apart. `statistics` gets all logsumexps, then all
+ * maxima, and then all factors that normalize the exponentials. */
+EXPORT void softmax(long rows, long width, long stride, float *x, float *statistics) {
     USE_IEEE_MODE;
     for (long row = 0; row < rows; row++, x += stride) {
         float top = exponentiate_row(x, width, 1);
         double total = sum_row(x, 0, width);
-        logsumexps[row] = logarithm(total) + top;
+        statistics[row] = logarithm(total) + top;
+        statistics[rows + row] = top;
+        statistics[2 * rows + row] = 1 / total;
         scale_row(x, width, 1 / total);
     }
 }
 
-/* Replace each row of logits by its softmax times a factor, given the logsumexp of a row that may be longer. */
-EXPORT void scale_softmax(long rows, long width, long stride, float *restrict x, const float *restrict logsumexps,
-                          const float *restrict factors) {
+/* Compute some columns of `softmax` again, from their logits. */
+EXPORT void repeat_softmax(long rows, long width, long stride, float *restrict x, const float *restrict maxima,
+                           const float *restrict factors) {
     USE_IEEE_MODE;
     for (long row = 0; row < rows; row++, x += stride)
-        for (long i = 0; i < width; i++) x[i] = exponential(x[i] - logsumexps[row]) * factors[row];
+        for (long i = 0; i < width; i++) x[i] = exponential(x[i] - maxima[row]) * factors[row];
 }
 
 INLINE float drop_below(float x, float limit) { return __builtin_fabsf(x) < limit ? 0 : x; }

@@ -108,11 +108,20 @@ class BlockPartitioner:
         prepared = assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe)
         if isinstance(executor, ShardedExecutor):
             prepared.step.weight_exchange = executor.weight_exchange
+        if self._can_join_micro_batches(mesh):
+            prepared.step.max_joint_tokens = self.memory.count_joint_tokens(mesh, self.loaded.hooks.max_joint_tokens)
         return replace(prepared, partitioner=self)
 
     def release_except(self, active: Prepared) -> None:
         """See Partitioner.release_except."""
         self.program.release_except(active.step.model)
+
+    def _can_join_micro_batches(self, mesh: Mesh) -> bool:
+        """Compression rounds each micro-batch's values, and the ranks of one model copy must make the same passes."""
+        precision = self._work.precision
+        is_compressed = precision.gradients != "fp32" or precision.activations != "fp32" or precision.is_one_bit
+        has_whole_network = mesh.layout.tensor == mesh.layout.stages == mesh.layout.weights == 1
+        return bool(self.loaded.hooks.joint_padding) and has_whole_network and not is_compressed
 
     def _trace_training(self) -> None:
         loaded = self.loaded

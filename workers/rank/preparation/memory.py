@@ -82,6 +82,22 @@ class MemoryPlanner:
                 raise RestartRequired(why)
         return fit_stages(profile, mesh.layout)
 
+    def count_joint_tokens(self, mesh: Mesh, most: int) -> int:
+        """Return the tokens of a joint pass, up to `most`, for which twice the activations would be admitted."""
+        traced = self._program.traced.batch.arrays[0].size
+        factor = 1
+        while factor * traced < most and self._admits_activations(mesh, 4 * factor):
+            factor *= 2
+        return min(factor * traced, most)
+
+    def _admits_activations(self, mesh: Mesh, factor: int) -> bool:
+        calls = []
+        for call in self.profile.trace.calls:
+            cost = replace(call.cost, saved_bytes=factor * call.cost.saved_bytes)
+            calls.append(replace(call, cost=replace(cost, peak_bytes=factor * cost.peak_bytes)))
+        profile = replace(self.profile, trace=replace(self.profile.trace, calls=tuple(calls)))
+        return not check_layout(profile, mesh, self._work.memory, self._node_bytes, lambda layout: False)
+
     @cached_property
     def sharding_obstacle(self) -> str:
         """Why the program supports data parallelism only, or ""."""

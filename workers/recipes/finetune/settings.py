@@ -908,11 +908,6 @@ class Params:
         return bool(self.lora or self.adapter)
 
     @property
-    def trains_only_adapters(self) -> bool:
-        """Whether the options train nothing but LoRA matrices. A continued adapter's files may add whole modules."""
-        return self.uses_lora and not self.lora_head and not self.add_tokens
-
-    @property
     def is_pretraining(self) -> bool:
         """Whether the job trains on token datasets."""
         return self.objective == PRETRAIN

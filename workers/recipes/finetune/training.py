@@ -10,8 +10,8 @@ from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
 from .models.backend import Backend
 from .models.backends import select_backend
-from .models.backends.kernels import is_cpu_independent
-from .models.config import PREDICTION_LAYERS, select_prediction_weight
+from .models.backends.kernels import count_joint_tokens, is_cpu_independent
+from .models.config import PREDICTION_LAYERS, Config, select_prediction_weight
 from .models.family import Family
 from .models.flops import count_flops_per_token
 from .models.load_balancing import add_load_balancing
@@ -19,6 +19,7 @@ from .models.prediction import PredictionLoss
 from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model, Objective
+from .objectives.sft import PADDING
 from .options import require
 from .settings import (
     Params,
@@ -59,8 +60,8 @@ def build(ctx: "Context") -> Any:
     else:
         setup = prepare_pretraining(backend, params, base)
     config = setup.root.config
-    if params.kernels and is_cpu_independent(config, params):
-        ctx._declare_cpu_independent()
+    if params.kernels:
+        declare_invariances(ctx, config, params)
     backend.reduce_activations(setup.training["network"])
     return ctx.Program(
         **add_load_balancing(backend, config.experts, params, setup.training),
@@ -70,6 +71,14 @@ def build(ctx: "Context") -> Any:
         new_parameters=["*.lora_*"] if params.lora else [],
         export=declare_export(ctx, params, setup),
     )
+
+
+def declare_invariances(ctx: "Context", config: Config, params: Params) -> None:
+    """Tell Muster what cannot change the results of the CPU kernels."""
+    if is_cpu_independent(config, params):
+        ctx._declare_cpu_independent()
+    if tokens := count_joint_tokens(config, params):
+        ctx._allow_joint_passes(PADDING, tokens)
 
 
 def fetch_base(ctx: "Context", params: Params) -> Any:

@@ -1,7 +1,9 @@
-"""The output head's reduction of logits to each token's logsumexp and target logit, and the loss's sums."""
+"""The operators on a vocabulary's table: the embedding, the output head, and the sums of its loss."""
 
 import math
 from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor
@@ -19,7 +21,40 @@ MAX_LOGITS = 1 << 24
 MIN_CHUNK_TOKENS = 96
 """With fewer tokens, reading the table would take longer than multiplying it."""
 TILE_ROWS = 4 * CHAIN
-"""The logits of this many rows of the table stay in the cache during the backward pass."""
+"""The rows of the table that are read at a time. As whole chains, they give the sums of one product."""
+
+
+class Lookup(Operation):
+    """Takes a table, and returns its `rows`."""
+
+    def __init__(self, kernels: Kernels, rows: Array) -> None:
+        super().__init__(kernels)
+        self._rows = rows.copy()
+
+    def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
+        """See Operation.forward."""
+        table = read(inputs[0])
+        self._shape = table.shape
+        return copy_to_tensor(_upcast_rows(table[self._rows])), ()
+
+    def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
+        """See Operation.backward."""
+        if not self.wanted[0]:
+            return [None]
+        d_rows = read(gradients[0])
+        used, places = np.unique(self._rows, return_inverse=True)
+
+        def write(tokens: slice, out: Array) -> None:
+            out.fill(0)
+            for place, values in zip(places[tokens].tolist(), d_rows[tokens], strict=True):
+                out[place] += values
+
+        totals = np.empty((len(used), self._shape[1]), np.float32)
+        self.add_micro_batches(len(d_rows), write, totals)
+        d_table, memory = allocate(self._shape, gradients[0])
+        memory.fill(0)
+        memory[used] = totals
+        return [d_table]
 
 
 class Logits(Operation):
@@ -29,11 +64,11 @@ class Logits(Operation):
     """
 
     def __init__(self, kernels: Kernels, table: Parameter, rows: Array) -> None:
-        self._kernels = kernels
+        super().__init__(kernels)
         self._table = table
         self._tokens = np.flatnonzero(rows >= 0)
         self._rows = rows[self._tokens]
-        self._logsumexps = np.zeros(len(self._tokens), np.float32)
+        self._statistics = np.zeros((3, len(self._tokens)), np.float32)
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward. A frozen table needs only the mean of its rows under the softmax for the gradient."""
@@ -41,23 +76,26 @@ class Logits(Operation):
         wants_hidden, is_trained = self.wanted
         table = read(self._table)
         states = read(hidden)[self._tokens]
-        chunks = self._split_tokens(len(table))
+        step = self._count_chunk_tokens()
+        chunks = [slice(begin, begin + step) for begin in range(0, max(1, len(self._tokens)), step)]
         result, columns = allocate((len(hidden), 2), hidden)
         columns.fill(0)
         saved = [hidden] if is_trained else []
-        means = None
+        means: Any = None
         if wants_hidden and not is_trained:  # all tokens get a row, so that the memory estimate covers any labels
             tensor, means = allocate(hidden.shape, hidden)
             saved.append(tensor)
-        logits, memory = self._allocate_logits(hidden, len(table))
+        # An odd number of cache lines spreads the rows over the cache's sets.
+        logits, memory = allocate((min(len(hidden), step), (len(table) + 15) // 16 * 16 | 16), hidden)
         for chunk in TILE_SAMPLER.shorten_repeats(chunks, lambda each: slice(each.start, each.start + 1)):
             weights = memory[: len(states[chunk]), : len(table)]
-            self._kernels.matmul(states[chunk], table.T, weights)
+            for tile in self._split_table(weights.T):
+                self.kernels.matmul(states[chunk], table[tile].T, weights[:, tile])
             columns[self._tokens[chunk], 1] = weights[np.arange(len(weights)), self._rows[chunk]]
-            self._logsumexps[chunk] = self._kernels.softmax(weights)
-            if means is not None:
-                self._kernels.matmul(weights, table, means[chunk][: len(weights)])
-        columns[self._tokens, 0] = self._logsumexps
+            self._statistics[:, chunk] = self.kernels.softmax(weights)
+            for tile in () if means is None else self._split_table(weights.T):
+                self.kernels.matmul(weights[:, tile], table[tile], means[chunk][: len(weights)], adds=tile.start > 0)
+        columns[self._tokens, 0] = self._statistics[0]
         has_all_weights = is_trained and len(memory) == len(hidden)
         return result, [*saved, logits] if has_all_weights else saved
 
@@ -80,42 +118,40 @@ class Logits(Operation):
         self, by_logsumexp: Array, by_target: Array, hidden: Tensor, softmax: Tensor = None
     ) -> tuple[Tensor, Array]:
         """Return the gradients of the table and of the counted tokens. Without `softmax`, the logits are recomputed."""
-        kernels = self._kernels
+        kernels = self.kernels
         table = read(self._table)
         states = read(hidden)[self._tokens]
         d_states = np.zeros_like(states)
         d_table, memory = allocate(table.shape, hidden)
         for tile in self._split_table(memory):
             if softmax is None:
-                d_logits = multiply(kernels, states, table[tile].T, None)[1]
-                kernels.scale_softmax(d_logits, self._logsumexps, by_logsumexp)
+                weights = multiply(kernels, states, table[tile].T, None)[1]
+                kernels.repeat_softmax(weights, *self._statistics[1:])
             else:
-                d_logits = read(softmax)[: len(states), tile] * by_logsumexp[:, None]
+                weights = read(softmax)[: len(states), tile]
+            d_logits = weights * by_logsumexp[:, None]
             inside = np.flatnonzero((tile.start <= self._rows) & (self._rows < tile.stop))
             d_logits[inside, self._rows[inside] - tile.start] += by_target[inside]
             kernels.matmul(d_logits, table[tile], d_states, adds=True)
-            kernels.matmul(d_logits.T, states, memory[tile])
+            self.add_micro_batches(len(hidden), partial(self._multiply_counted, d_logits, states), memory[tile])
         return d_table, d_states
 
-    def _allocate_logits(self, hidden: Tensor, size: int) -> tuple[Tensor, Array]:
-        """Return the memory for a chunk. An odd number of cache lines spreads its rows over the cache's sets."""
-        return allocate((min(len(hidden), _count_chunk_tokens(size)), (size + 15) // 16 * 16 | 16), hidden)
+    def _multiply_counted(self, d_logits: Array, states: Array, tokens: slice, out: Array) -> None:
+        rows = slice(*np.searchsorted(self._tokens, (tokens.start, tokens.stop)))
+        self.kernels.matmul(d_logits[rows].T, states[rows], out)
 
-    def _split_tokens(self, size: int) -> list[slice]:
-        step = _count_chunk_tokens(size)
-        return [slice(begin, begin + step) for begin in range(0, max(1, len(self._tokens)), step)]
+    def _count_chunk_tokens(self) -> int:
+        """A trained table's logits may take as much memory as its Adam moments, which spares their recomputation."""
+        size, width = self._table.shape
+        return int(max(MIN_CHUNK_TOKENS, MAX_LOGITS // size, 2 * width * self.wanted[1]))
 
-    def _split_table(self, d_table: Array) -> Iterator[slice]:
-        """Yield the tiles. Those that the startup trace skips get a gradient of zero."""
+    def _split_table(self, results: Array) -> Iterator[slice]:
+        """Yield ranges of the table's rows. Those that the startup trace skips get `results` of zero."""
         end = 0
         for begin in TILE_SAMPLER.select_tiles(self._table, TILE_ROWS):
-            d_table[end:begin] = 0
-            end = min(begin + TILE_ROWS, len(d_table))
+            results[end:begin] = 0
+            end = min(begin + TILE_ROWS, len(results))
             yield slice(begin, end)
-
-
-def _count_chunk_tokens(size: int) -> int:
-    return max(MIN_CHUNK_TOKENS, MAX_LOGITS // size)
 
 
 def _upcast_rows(rows: Array) -> Array:
@@ -125,13 +161,10 @@ def _upcast_rows(rows: Array) -> Array:
 class LogSumExp(Operation):
     """Returns a column with the logsumexp of each row."""
 
-    def __init__(self, kernels: Kernels) -> None:
-        self._kernels = kernels
-
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward."""
         weights = copy_to_tensor(read(inputs[0]))
-        return copy_to_tensor(self._kernels.softmax(read(weights))[:, None]), [weights]
+        return copy_to_tensor(self.kernels.softmax(read(weights))[0, :, None]), [weights]
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
         """See Operation.backward."""
@@ -146,10 +179,16 @@ class Total(Operation):
         """See Operation.forward."""
         values = read(inputs[0])
         self._shape = values.shape
-        total = math.fsum(values.ravel().tolist()) if np.isfinite(values).all() else values.sum()
-        return copy_to_tensor(np.array(total)), ()
+        if joint := self.joint:
+            joint.totals.append([*map(_add_exactly, values.reshape(joint.count, -1))])
+        return copy_to_tensor(np.array(_add_exactly(values))), ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
         """See Operation.backward."""
         [gradient] = gradients
         return [copy_to_tensor(np.broadcast_to(read(gradient), self._shape))]
+
+
+def _add_exactly(values: Array) -> float:
+    total = math.fsum(values.ravel().tolist()) if np.isfinite(values).all() else values.sum()
+    return float(np.float32(total))

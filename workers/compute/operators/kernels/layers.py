@@ -9,14 +9,14 @@ from mindspore import Tensor
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import Attention, GateFactors, Kernels
 
-from .tape import Gradients, Operation, Value, allocate, copy_to_tensor, read
+from .tape import Gradients, Operation, Value, allocate, read
 
 
 class RMSNorm(Operation):
     """Its inputs are x and the weight."""
 
     def __init__(self, kernels: Kernels, weight: Value, eps: float) -> None:
-        self._kernels = kernels
+        super().__init__(kernels)
         self._weight = weight
         self._eps = eps
 
@@ -24,7 +24,7 @@ class RMSNorm(Operation):
         """See Operation.forward."""
         x = read(inputs[0])
         y, memory = allocate(x.shape, inputs[0])
-        self._kernels.rms_norm(x, read(self._weight), self._eps, memory)
+        self.kernels.rms_norm(x, read(self._weight), self._eps, memory)
         return y, inputs[:1]
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
@@ -32,23 +32,32 @@ class RMSNorm(Operation):
         [gradient] = gradients
         x = read(saved[0])
         d_x, memory = allocate(x.shape, gradient)
-        arguments = x, read(self._weight), self._eps, read(gradient), memory
-        d_weight = self._kernels.differentiate_rms_norm(*arguments, is_trained=self.wanted[1])
-        return d_x, None if d_weight is None else copy_to_tensor(d_weight)
+        d_y = read(gradient)
+        weight = read(self._weight)
+        if not self.wanted[1]:
+            self.kernels.differentiate_rms_norm(x, weight, self._eps, d_y, memory)
+            return d_x, None
+
+        def write(rows: slice, out: Array) -> None:
+            self.kernels.differentiate_rms_norm(x[rows], weight, self._eps, d_y[rows], memory[rows], out)
+
+        d_weight, total = allocate(weight.shape, gradient)
+        self.add_micro_batches(len(x), write, total)
+        return d_x, d_weight
 
 
 class Gate(Operation):
     """Its inputs are the gate and the values that it multiplies."""
 
     def __init__(self, kernels: Kernels, factors: GateFactors) -> None:
-        self._kernels = kernels
+        super().__init__(kernels)
         self._factors = factors
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward."""
         gate, up = map(read, inputs)
         y, memory = allocate(gate.shape, inputs[0])
-        self._kernels.gate(gate, up, self._factors, memory)
+        self.kernels.gate(gate, up, self._factors, memory)
         return y, inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
@@ -56,7 +65,7 @@ class Gate(Operation):
         [gradient] = gradients
         gate, up = map(read, saved)
         results, memories = zip(*(allocate(gate.shape, gradient) for _ in saved), strict=True)
-        self._kernels.differentiate_gate(gate, up, self._factors, read(gradient), memories)
+        self.kernels.differentiate_gate(gate, up, self._factors, read(gradient), memories)
         return results
 
 
@@ -99,6 +108,7 @@ class DocumentAttention(Operation):
     """Its inputs are the queries, keys and values."""
 
     def __init__(self, heads: Heads, positions: Array) -> None:
+        super().__init__(heads.kernels)
         self._heads = heads
         is_first = positions == 0
         is_first[:, 0] = True

@@ -11,9 +11,9 @@ from workers.kernels.arrays import Array
 from workers.kernels.bindings import GateFactors, Kernels
 from workers.kernels.series import compute_cos_sin
 
-from .head import Logits, LogSumExp, Total
+from . import products
+from .head import Logits, LogSumExp, Lookup, Total
 from .layers import Gate, Heads, RMSNorm
-from .products import GroupedProduct, Linear, Projection
 from .tape import Value, read
 
 GELU_A = math.sqrt(8 / math.pi)
@@ -24,19 +24,19 @@ GATES: dict[str, GateFactors] = {"silu": (1.0, 0.0), "gelu_pytorch_tanh": (GELU_
 class KernelOperators:
     """Stored jobs bundle a recipe that calls these methods, so their arguments and results must not change."""
 
-    Projection = Projection
+    Projection = products.Projection
 
     def __init__(self, kernels: Kernels) -> None:
         self.kernels = kernels
         self._rotations: dict[tuple[bytes, int, float], Array] = {}
 
-    def project(self, x: Value, *projections: Projection) -> tuple[Value, ...]:
+    def project(self, x: Value, *projections: products.Projection) -> tuple[Value, ...]:
         """Return each projection of x. A half-stored weight is read in 16 bits."""
-        return Linear(self.kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
+        return products.Linear(self.kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
 
     def project_groups(self, x: Value, weights: Sequence[Value], sizes: Sequence[int]) -> Value:
         """See Context.GroupedLinear."""
-        return GroupedProduct(self.kernels, weights, sizes).apply(x, *weights)
+        return products.GroupedProduct(self.kernels, weights, sizes).apply(x, *weights)
 
     def rms_norm(self, x: Value, weight: Value, eps: float) -> Value:
         """Divide each row by its root mean square, and multiply it by `weight`."""
@@ -61,6 +61,10 @@ class KernelOperators:
         """Return the attention of one layer."""
         return Heads(self.kernels, size, scale, window, rotations, is_interleaved)
 
+    def look_up(self, table: Parameter, rows: Tensor) -> Tensor:
+        """Return rows of an embedding table."""
+        return Lookup(self.kernels, read(rows)).apply(table)
+
     def reduce(self, hidden: Tensor, table: Parameter, rows: Tensor, counted: Tensor) -> Sequence[Tensor]:
         """See ChunkedLogits.reduce."""
         labels = np.where(read(counted), read(rows), -1).ravel()
@@ -73,4 +77,4 @@ class KernelOperators:
 
     def sum(self, x: Tensor) -> Tensor:
         """Return the sum of all elements."""
-        return Total().apply(x)
+        return Total(self.kernels).apply(x)

@@ -9,9 +9,8 @@ from mindspore import Tensor
 
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import Kernels
-from workers.numerics.reduction import combine
 
-from .tape import SAMPLES, Gradients, Operation, Value, allocate, read
+from .tape import Gradients, Operation, Value, allocate, copy_to_tensor, read
 
 
 class Projection(NamedTuple):
@@ -27,6 +26,8 @@ class Projection(NamedTuple):
 
 
 FIELDS = len(Projection._fields)
+MAX_DISTINCT_SHARE = 0.9
+"""If more rows are distinct, copying them takes longer than computing the others again."""
 
 
 def multiply(kernels: Kernels, a: Array, b: Array, like: Value) -> tuple[Value, Array]:
@@ -40,18 +41,20 @@ class Linear(Operation):
     """Projects one input in several ways. Its inputs are x, and the fields of each `Projection`."""
 
     def __init__(self, kernels: Kernels, projections: Sequence[Projection]) -> None:
-        self._kernels = kernels
+        super().__init__(kernels)
         self._projections = projections
-        self._samples = SAMPLES.get()
+        joint = self.joint
+        self._sharing = joint if joint and len(joint.distinct_rows) <= MAX_DISTINCT_SHARE * len(joint.sources) else None
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward. It saves x if a weight's gradient needs that, and each adapter's A x."""
         x = inputs[0]
         values = read(x)
+        distinct = values if self._sharing is None else values.take(self._sharing.distinct_rows, 0)
         outputs = []
         saved = [x if any(self.wanted[1:]) else None]
         for each in self._projections:
-            y, memory = multiply(self._kernels, values, read(each.weight).T, x)
+            y, memory = self._multiply_distinct_rows(distinct, read(each.weight).T, x)
             outputs.append(y)
             if each.bias is not None:
                 memory += read(each.bias)
@@ -60,7 +63,7 @@ class Linear(Operation):
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
         """See Operation.backward."""
-        kernels = self._kernels
+        kernels = self.kernels
         x, *reduced = saved
         like = gradients[0]
         shape = len(read(like)), self._projections[0].weight.shape[1]
@@ -70,18 +73,32 @@ class Linear(Operation):
             wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
             if memory is not None:
                 kernels.matmul(d_y, read(each.weight), memory, adds=index > 0)
-            d_weight = multiply(kernels, d_y.T, read(x), like)[0] if wanted.weight else None
-            d_bias = self._add_rows(d_y, like) if wanted.bias else None
+            d_weight = self.multiply_rows(d_y, read(x), like) if wanted.weight else None
+            d_bias = self._add_rows(d_y) if wanted.bias else None
             adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
             results += Projection(d_weight, d_bias, *adapter, scale=None)  # type: ignore[arg-type,misc]
         return results
 
+    def _multiply_distinct_rows(self, distinct: Array, weight: Array, like: Value) -> tuple[Value, Array]:
+        """Only the forward pass can share rows, because each micro-batch has its own gradients."""
+        if self._sharing is None:
+            return multiply(self.kernels, distinct, weight, like)
+        y, memory = allocate((len(self._sharing.sources), weight.shape[1]), like)
+        multiply(self.kernels, distinct, weight, None)[1].take(self._sharing.sources, 0, memory, "clip")
+        return y, memory
+
+    def _add_rows(self, x: Array) -> Tensor:
+        ones = np.ones((len(x), 1), np.float32)
+        total = np.empty((1, x.shape[1]), np.float32)
+        self.add_micro_batches(len(x), lambda rows, out: self.kernels.matmul(ones[rows].T, x[rows], out), total)
+        return copy_to_tensor(total[0])
+
     def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:
         """Add the adapter's update to y, and return its scaled A x."""
         source = x if projection.dropped is None else read(projection.dropped)
-        reduced, memory = multiply(self._kernels, source, read(projection.a).T, like)
+        reduced, memory = multiply(self.kernels, source, read(projection.a).T, like)
         memory *= np.float32(projection.scale)
-        self._kernels.matmul(memory, read(projection.b).T, y, adds=True)
+        self.kernels.matmul(memory, read(projection.b).T, y, adds=True)
         return reduced
 
     def _differentiate_update(  # noqa: PLR0913
@@ -90,39 +107,22 @@ class Linear(Operation):
         """Return the gradients of A, B and the input after dropout. Without dropout, add to `d_x`."""
         a = read(projection.a)
         source = x if projection.dropped is None else projection.dropped
-        d_reduced = multiply(self._kernels, d_y, read(projection.b), None)[1]
+        d_reduced = multiply(self.kernels, d_y, read(projection.b), None)[1]
         d_reduced *= np.float32(projection.scale)
         if projection.dropped is None and d_x is not None:
-            self._kernels.matmul(d_reduced, a, d_x, adds=True)
+            self.kernels.matmul(d_reduced, a, d_x, adds=True)
         return (
-            self._add_samples(d_reduced, read(source), reduced) if wanted.a else None,
-            self._add_samples(d_y, read(reduced), reduced) if wanted.b else None,
-            multiply(self._kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
+            self.multiply_rows(d_reduced, read(source), reduced) if wanted.a else None,
+            self.multiply_rows(d_y, read(reduced), reduced) if wanted.b else None,
+            multiply(self.kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
         )
-
-    def _add_rows(self, x: Array, like: Tensor) -> Tensor:
-        total, memory = allocate(x.shape[1:], like)
-        self._kernels.matmul(np.ones((1, len(x)), np.float32), x, memory[None])
-        return total
-
-    def _add_samples(self, left: Array, right: Array, like: Tensor) -> Tensor:
-        """Return leftᵀ right, with the samples added as micro-batches are, so that their size affects no result."""
-        count = 1 if len(left) % self._samples else self._samples
-        length = len(left) // count
-        total, memory = multiply(self._kernels, left[:length].T, right[:length], like)
-        terms = {(0, 1): memory}
-        for index in range(1, count):
-            rows = slice(index * length, (index + 1) * length)
-            terms[index, index + 1] = multiply(self._kernels, left[rows].T, right[rows], None)[1]
-        combine(count, terms, np.ndarray.__iadd__)
-        return total
 
 
 class GroupedProduct(Operation):
     """Its inputs are x and the weights. Rows after the last group give zeros."""
 
     def __init__(self, kernels: Kernels, weights: Sequence[Value], sizes: Sequence[int]) -> None:
-        self._kernels = kernels
+        super().__init__(kernels)
         self._weights = weights
         self._sizes = sizes
 
@@ -138,7 +138,7 @@ class GroupedProduct(Operation):
         d_y = read(gradient)
         x = read(saved[0]) if saved else d_y
         for is_wanted, rows in zip(self.wanted[1:], self._list_groups(), strict=True):
-            results.append(multiply(self._kernels, d_y[rows].T, x[rows], gradient)[0] if is_wanted else None)
+            results.append(multiply(self.kernels, d_y[rows].T, x[rows], gradient)[0] if is_wanted else None)
         return results
 
     def _list_groups(self) -> Iterator[slice]:
@@ -149,5 +149,5 @@ class GroupedProduct(Operation):
         result, memory = allocate((len(values), self._weights[0].shape[0 if is_transposed else 1]), x)
         memory[sum(self._sizes) :] = 0
         for weight, rows in zip(map(read, self._weights), self._list_groups(), strict=True):
-            self._kernels.matmul(values[rows], weight.T if is_transposed else weight, memory[rows])
+            self.kernels.matmul(values[rows], weight.T if is_transposed else weight, memory[rows])
         return result

@@ -1,10 +1,8 @@
-"""The link between kernels and MindSpore's tape. Kernels write to tensors from its pool, which memory estimates see."""
+"""The link between kernels and MindSpore's tape."""
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
 from types import SimpleNamespace
 from typing import Any
@@ -14,32 +12,26 @@ from mindspore import Parameter, Tensor, float32
 
 from workers.compute.cells.half_storage import get_storage
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import allocate_tensor, to_numpy_type
+from workers.compute.device.arrays import allocate_tensor, to_numpy_type, wrap_array
 from workers.compute.internals import autograd
+from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.kernels.arrays import Array, Shape, allocate_aligned
+from workers.kernels.bindings import Kernels
+from workers.numerics import joining
+from workers.numerics.reduction import split
 
 Value = Any
 """A tensor in training, and a NumPy array in decoding."""
 Gradients = Sequence[Tensor | None]
 MAX_VIEWS = 1 << 13
-SAMPLES = ContextVar("samples", default=1)
-"""The number of samples in the present micro-batch."""
-
-
-@contextmanager
-def counting_samples(count: int) -> Iterator[None]:
-    """Set SAMPLES within the context."""
-    token = SAMPLES.set(count)
-    try:
-        yield
-    finally:
-        SAMPLES.reset(token)
+MAX_HEAP_ELEMENTS = 1 << 18
+"""A tensor from MindSpore's pool takes 50 µs. Smaller ones come from it only in the trace, which measures the pool."""
 
 
 def read(value: Value) -> Array:
     """Return the memory of a tensor, which the caller must keep alive. A weight stays in its stored type."""
     if not isinstance(value, Tensor):
-        return value  # type: ignore[no-any-return]
+        return np.asarray(value, order="C")
     stored = get_storage(value) if isinstance(value, Parameter) else value
     if address := stored.is_contiguous() and stored.data_ptr():
         return _view_memory(address, stored.shape, stored.dtype)
@@ -57,8 +49,12 @@ def _view_memory(address: int, shape: Shape, dtype: Any) -> Array:
 
 def allocate(shape: Shape, like: Value) -> tuple[Value, Array]:
     """Return a float32 tensor or array with undefined values, and its memory."""
-    value = allocate_tensor(shape, float32) if isinstance(like, Tensor) else allocate_aligned(*shape)
-    return value, read(value)
+    is_tensor = isinstance(like, Tensor)
+    if is_tensor and (math.prod(shape) > MAX_HEAP_ELEMENTS or TILE_SAMPLER.is_sampling):
+        tensor = allocate_tensor(shape, float32)
+        return tensor, read(tensor)
+    array = allocate_aligned(*shape)
+    return wrap_array(array) if is_tensor else array, array
 
 
 def copy_to_tensor(values: Array) -> Tensor:
@@ -74,6 +70,10 @@ class Operation(ABC):
     wanted: Sequence[bool] = ()
     """For each input, whether it needs a gradient. It is empty in decoding."""
 
+    def __init__(self, kernels: Kernels) -> None:
+        self.kernels = kernels
+        self.joint = joining.PRESENT.get()
+
     @abstractmethod
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """Return the output or a tuple of outputs, and the tensors that the backward pass needs."""
@@ -87,6 +87,28 @@ class Operation(ABC):
         if not isinstance(inputs[0], Tensor):
             return self.forward(*inputs)[0]
         return _Recorded.apply(self, *inputs)
+
+    def add_micro_batches(self, count: int, write: Callable[[slice, Array], None], out: Array) -> None:
+        """Write a weight's gradient. `write` computes it for one micro-batch, given its range of the `count` rows."""
+        parts = self.joint.count if self.joint else 1
+        size = count // parts
+
+        def add_subtree(begin: int, end: int, total: Array) -> None:
+            if end - begin == 1:
+                write(slice(begin * size, end * size), total)
+                return
+            middle = split(begin, end)
+            add_subtree(begin, middle, total)
+            add_subtree(middle, end, right := allocate_aligned(*total.shape))
+            total += right
+
+        add_subtree(0, parts, out)
+
+    def multiply_rows(self, left: Array, right: Array, like: Tensor) -> Tensor:
+        """Return leftᵀ right as a weight's gradient."""
+        total, memory = allocate((left.shape[1], right.shape[1]), like)
+        self.add_micro_batches(len(left), lambda rows, out: self.kernels.matmul(left[rows].T, right[rows], out), memory)
+        return total
 
 
 class _Recorded(autograd.Function):  # type: ignore[misc]

@@ -15,6 +15,8 @@ MIN_PACKED_STEPS = 100
 """By default, data is packed only if an epoch then has about this many steps."""
 MIN_PADDED_LENGTH = 64
 MIN_CLOSE_LENGTH = 32
+PADDING = 0, 0, -100
+"""The id, the position and the label of a padding token."""
 
 
 class Supervised(Objective):

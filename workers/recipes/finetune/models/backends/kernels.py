@@ -1,6 +1,6 @@
 """The backend of Muster's CPU kernels. Their cells compute on tensors in training, and on NumPy arrays in decoding."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,10 @@ from .plain import PlainBackend
 if TYPE_CHECKING:
     from muster import Context
 
+JOINT_TOKENS = 1024
+JOINT_LORA_TOKENS = 320
+"""A pass that writes no gradient of the model's size has a lower fixed cost, so more tokens would gain little."""
+
 
 class KernelBackend(PlainBackend):
     """`kernels` is the result of `ctx._select_kernels`. It also computes the loss, the experts' products and AdamW."""
@@ -32,6 +36,7 @@ class KernelBackend(PlainBackend):
         self.kernels = kernels
         self.attention_class = KernelSelfAttention
         self.mlp_class = KernelMLP
+        self._shared: dict[Hashable, tuple[Unrotated, Any]] = {}
 
     def create_linear(self, weight: Parameter, bias: Parameter | None, lora: LoRA | None) -> Linear:
         return KernelLinear(self.kernels, weight, bias, lora)
@@ -56,7 +61,10 @@ class KernelBackend(PlainBackend):
         rotations = self.kernels.create_rotations(*tables[max(tables)])
         shape = config.head_dim, config.attention_scale, window
         heads = self.kernels.create_heads(*shape, rotations, is_interleaved=config.interleaves_rope)
-        return (Unrotated(config.head_dim),) * 2, KernelAttention(heads), (keep_axes,) * 2
+        # The startup trace skips a layer only if it has the same objects as an earlier one.
+        key = shape, id(rotations), config.interleaves_rope
+        unrotated, heads = self._shared.setdefault(key, (Unrotated(config.head_dim), heads))
+        return (unrotated,) * 2, KernelAttention(heads), (keep_axes,) * 2
 
     def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
         partition = super().create_expert_partition(projections, glu, span, count)
@@ -74,6 +82,17 @@ def is_cpu_independent(config: Config, params: Params) -> bool:
     """Return whether a job needs no function or reduction of MindSpore or NumPy, whose last bits depend on the CPU."""
     has_other_layers = config.experts or config.delta_net or config.latent or config.gates_attention
     return not has_other_layers and (params.is_pretraining or params.objective == "sft")
+
+
+def count_joint_tokens(config: Config, params: Params) -> int:
+    """Return the size up to which micro-batches should share a pass, or 0 if that would change the results.
+
+    Each weight must get its gradient from one operator, and dropout draws for one micro-batch at a time.
+    """
+    has_shared_weights = params.parts > 1 or (config.fuses_gate_up and params.uses_lora)
+    if has_shared_weights or params.lora_dropout or not is_cpu_independent(config, params):
+        return 0
+    return JOINT_LORA_TOKENS if params.uses_lora else JOINT_TOKENS
 
 
 class KernelLinear(Linear):
@@ -194,5 +213,5 @@ class KernelCache(Cache):
 
 def create_forms(multiply: host.Multiply) -> Forms:
     """Return the forms for decoding. The cells that call the kernels run the code that trains."""
-    own = {kind: kind.construct for kind in (KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)}
+    own: Forms = {kind: kind.construct for kind in (KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)}
     return {**host.create_forms(multiply), **own, KernelSelfAttention: attend}

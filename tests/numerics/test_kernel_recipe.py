@@ -1,0 +1,166 @@
+"""The recipe on the CPU kernels: compared with transformers, TRL and plain MindSpore, and across CPUs and layouts."""
+
+import json
+import shutil
+from dataclasses import replace
+
+import pytest
+from safetensors.numpy import load_file
+
+from tests.numerics.finetune import grpo_gradients as gradients
+from tests.numerics.finetune import rollouts
+from tests.numerics.finetune.draws import make_draw, select_covering_seeds
+from tests.numerics.forked import run_module
+from tests.numerics.kernel_jobs import HASHES, STEPS, WIDE, describe_job, train_job
+from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
+from tests.numerics.rollout_runs import LAYOUTS, MAX_MISMATCH, run_undisturbed
+from tests.numerics.runs import resume_training, train
+from tests.sampling import draw_seeds, session_seed
+from workers.common.messages.reason import kinds_in
+from workers.common.wire.devices import KERNEL_TARGET_VARIABLE
+from workers.kernels.library import list_targets
+from workers.recipes.finetune import FOLDER as RECIPE
+
+pytestmark = pytest.mark.mindspore
+TOLERANCE = 1e-3
+"""As in test_families.py. Draws have about 1e-5, but transformers itself is further from float64 in a few."""
+LOG_JOINT_PASSES = """
+from workers.compute.engine import passes
+def log_and_join(count, inputs, join=passes.running_jointly):
+    with open({path!r}, "a") as file:
+        file.write(f"{{count}} ")
+    return join(count, inputs)
+passes.running_jointly = log_and_join
+"""
+HIDE_KERNELS = """
+import sys
+if "conformance" in sys.argv[0]:
+    sys.modules["workers.compute.operators.kernels.operators"] = None
+"""
+ONLY_BLOCKS = "\nfrom workers.conformance import budget\nbudget.MAX_PASS_BYTES = 0\n"
+
+
+def extend_recipe(folder, code):
+    copy = shutil.copytree(RECIPE, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
+    with (copy / "program.py").open("a") as file:
+        file.write(code)
+    return copy
+
+
+def list_values(run, name):
+    return [*{record.step: record.value for record in run.records if record.name == name}.values()]
+
+
+@pytest.fixture(scope="module")
+def reference():
+    with start_reference() as call:
+        yield call
+
+
+def check_draw(reference, seed, folder):
+    draw = make_draw(seed)
+    errors = measure_errors(reference, replace(draw, params=draw.params | {"kernels": 1}), folder, TOLERANCE)
+    assert not {name: error for name, error in errors.items() if not error <= TOLERANCE}, draw
+
+
+@draw_seeds(select_covering_seeds(session_seed(), 4))
+def test_draws_match_transformers(reference, tmp_path, seed):
+    check_draw(reference, seed, tmp_path)
+
+
+@pytest.mark.endurance
+@draw_seeds(range(session_seed(), session_seed() + 96))
+def test_many_draws_match_transformers(reference, tmp_path, seed):
+    check_draw(reference, seed, tmp_path)
+
+
+@pytest.mark.parametrize("name", HASHES)
+def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_hash(tmp_path, name):
+    code = extend_recipe(tmp_path, LOG_JOINT_PASSES.format(path=str(log := tmp_path / "passes")))
+    joint = train_job(name, tmp_path / "joint", code=code)
+    assert joint.result.weights_sha256 == HASHES[name]
+    assert max(map(int, log.read_text().split())) >= 4
+    assert joint.reports[0].numeric_class["device"] == "CPU of any model"
+    log.unlink()
+    other = {"environment": {KERNEL_TARGET_VARIABLE: list_targets()[:2][-1]}, "threads": 3, "layout": {"stages": 2}}
+    separate = train_job(name, tmp_path / "separate", 2, code, **other)
+    assert not log.exists()
+    assert (separate.result.weights_sha256, separate.result.ledger) == (HASHES[name], joint.result.ledger)
+    assert list_values(separate, "loss") == list_values(joint, "loss")
+    assert separate.reports[0].probe == joint.reports[0].probe
+
+
+def test_a_job_resumes_on_the_slowest_target_and_on_more_ranks(tmp_path):
+    spec = describe_job("full", tmp_path) | {"checkpoint": {"keep_every": 2}}
+    train(RECIPE, 1, tmp_path, **spec)
+    [first, *_] = resume_training(
+        RECIPE, 3, tmp_path, 2, **spec, environment={KERNEL_TARGET_VARIABLE: list_targets()[-1]}
+    )
+    assert 0 < first.result.steps == STEPS
+    assert first.result.weights_sha256 == HASHES["full"]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    "params", [{"lora_dropout": 0.2}, {"model": str(rollouts.FOLDER / "glm4")}], ids=["dropout", "glm4"]
+)
+def test_micro_batches_that_would_affect_each_other_keep_their_own_passes(tmp_path, params):
+    spec = describe_job("LoRA", tmp_path, **params) | {"shards": 2}
+    hashes = {train(RECIPE, ranks, tmp_path / str(ranks), **spec).result.weights_sha256 for ranks in (1, 2)}
+    assert len(hashes) == 1
+
+
+def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path):
+    spec = describe_job("LoRA", tmp_path, parts=2) | {"steps": 12, "shards": 2, "recompute": "all"}
+    assert train_with_disruptions(tmp_path / "two", spec) == train(RECIPE, 1, tmp_path, **spec).result.weights_sha256
+
+
+def test_the_memory_estimate_sees_the_activations_and_limits_joint_passes(tmp_path):
+    spec = json.dumps(describe_job("pretraining", tmp_path))
+    found = json.loads(run_module("tests.numerics.kernel_memory", spec, folder=tmp_path).splitlines()[-1])
+    gate_up_and_product = 4 * 99 * 3 * WIDE["intermediate_size"]
+    assert gate_up_and_product < found["saved"]["layers.1"] < 2 * gate_up_and_product
+    assert found["tokens"] == [99, 198, 396, 792, 1024]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("name", "code"), [("LoRA", ""), ("full", ONLY_BLOCKS)], ids=["passes", "blocks"])
+def test_the_conformance_check_compares_the_kernels_with_plain_mindspore(tmp_path, name, code):
+    result = train_job(name, tmp_path, code=extend_recipe(tmp_path, code + HIDE_KERNELS), conformance="on").result
+    [verdict] = result.conformance
+    assert verdict.outcome == "passed", verdict.text
+    assert ("conformance_passed_blocks" in kinds_in(verdict.reason)) == bool(code)
+    assert result.weights_sha256 == HASHES[name]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("case", gradients.FIXTURE_CASES)
+def test_grpo_gradients_match_trl(tmp_path, case, monkeypatch):
+    model, params = gradients.CASES[case]
+    monkeypatch.setitem(gradients.CASES, case, (model, params | {"kernels": 1}))
+    found = gradients.compute_gradients(tmp_path, case)
+    whole, worst = gradients.measure_errors(found, load_file(gradients.locate_fixture(case)))
+    assert whole < 2 * gradients.TOLERANCE, "TRL rounds differently, which gives 1.2e-5 with a reference model"
+    assert worst < gradients.TENSOR_TOLERANCE
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("model", rollouts.FAMILIES)
+def test_the_sampler_has_exactly_the_probabilities_of_training_in_dense_attention_models(tmp_path, model):
+    prompts = [[{"role": "user", "content": "a long one? " * 25}], *rollouts.PROMPTS[:3]]
+    params = {"kernels": 1, "max_completion_length": 30, "config": {"max_position_embeddings": 512}}
+    params |= {"lora": 3, "lora_targets": "all-linear"} if rollouts.FAMILIES.index(model) % 2 else {}
+    run = train(RECIPE, 1, tmp_path, **rollouts.describe_job(tmp_path, model, params, prompts, steps=2))
+    first, second = list_values(run, "sampler_mismatch")
+    has_other_operators = "moe" in model or model.startswith(("qwen3_5", "deepseek"))  # routers and DeltaNet
+    assert max(first, second) <= (MAX_MISMATCH if has_other_operators else 0)
+    assert run.reports[0].numeric_class["device"] != "CPU of any model", "the sampler and the loss use NumPy"
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", [*LAYOUTS][1:])
+def test_rollouts_are_bitwise_identical_in_any_layout(tmp_path, name):
+    fields = rollouts.describe_job(tmp_path, "qwen3", {"kernels": 1, "lora": 3, "parts": 2, "kl_beta": 0.1}, steps=3)
+    ranks, layout = LAYOUTS[name]
+    expected = run_undisturbed(fields, 1, tmp_path / "one")
+    assert run_undisturbed(fields | {"layout": layout}, ranks, tmp_path / "several") == expected

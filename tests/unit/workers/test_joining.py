@@ -1,0 +1,33 @@
+"""The choice of the micro-batches that share a pass, and of the rows that they share."""
+
+import numpy as np
+import pytest
+
+from workers.numerics import joining
+
+
+@pytest.mark.parametrize(
+    ("shapes", "expected"),
+    [
+        ([(1, 50)] * 4, [(8, 12)]),
+        ([(1, 100)] * 4, [(8, 10), (10, 12)]),
+        ([(1, 100)] * 7, [(8, 10), (10, 12), (12, 15)]),
+        ([(1, 8), (1, 8), (1, 8), (1, 75)], [(8, 10), (10, 11), (11, 12)]),
+        ([(2, 8), (2, 8), (1, 8)], [(8, 10), (10, 11)]),
+        ([(1, 400)], [(8, 9)]),
+    ],
+    ids=["short", "too many tokens", "odd count", "too much padding", "partial micro-batch", "long"],
+)
+def test_passes_are_subtrees_that_fit_and_save_time(shapes, expected):
+    assert list(joining.choose_passes(8, shapes, 300)) == expected
+
+
+def test_only_beginnings_with_equal_ids_and_positions_share_rows():
+    samples = ([5, 6, 7, 8], [0, 1, 2, 3]), ([5, 6, 9, 8], [0, 1, 2, 3]), ([5, 6, 7], [0, 0, 1]), ([4], [0])
+    columns = joining.join_columns([[np.array([column]) for column in each] for each in samples], (1, 0))
+    assert columns[0].tolist() == [[5, 6, 7, 8], [5, 6, 9, 8], [5, 6, 7, 1], [4, 1, 1, 1]]
+    with joining.running_jointly(4, columns) as joint:
+        assert joining.PRESENT.get() is joint
+    assert joining.PRESENT.get() is None
+    assert joint.distinct_rows[joint.sources].tolist() == [0, 1, 2, 3, 0, 1, 6, 7, 0, *range(9, 16)]
+    assert len(joint.distinct_rows) == 13
