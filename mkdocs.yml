@@ -132,6 +132,7 @@ nav:
           - decisions/experts.md
           - decisions/rollouts.md
           - decisions/forks.md
+          - decisions/kernels.md
           - decisions/native-hooks.md
           - decisions/convolutions.md
           - decisions/devices.md
