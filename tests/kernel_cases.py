@@ -9,7 +9,7 @@ import sys
 
 import numpy as np
 
-from workers.kernels.bindings import Attention, Kernels
+from workers.kernels.bindings import Attention, Kernels, Rows
 from workers.kernels.library import load_library
 from workers.kernels.series import compute_cos, compute_cos_sin, compute_power
 
@@ -61,6 +61,9 @@ def multiply(kernels, rng):
             expected[:, 1:-2] += a @ b
             kernels.matmul(a, stored, wide[:, 1:-2], adds=True)
             yield wide, expected
+            is_selected = np.arange(m) % 3 > 0
+            kernels.matmul(a, stored, some := np.zeros((m, n), np.float32), rows=Rows(is_selected))
+            assert some.tobytes() == np.where(is_selected[:, None], out, np.float32(0)).tobytes()
 
 
 def compute_softmax(x):

@@ -26,11 +26,21 @@ TOLERANCE = 1e-3
 """As in test_families.py. Draws have about 1e-5, but transformers itself is further from float64 in a few."""
 LOG_JOINT_PASSES = """
 from workers.compute.engine import passes
-def log_and_join(count, inputs, join=passes.running_jointly):
+def log_and_join(count, *arguments, join=passes.running_jointly):
     with open({path!r}, "a") as file:
         file.write(f"{{count}} ")
-    return join(count, inputs)
+    return join(count, *arguments)
 passes.running_jointly = log_and_join
+"""
+SMALL_CHUNKS_OF_UNDEFINED_MEMORY = """
+import numpy as np
+from workers.compute.operators.kernels import head, layers, products, tape
+head.MAX_LOGITS = head.MIN_CHUNK_TOKENS = 7
+def allocate(shape, like, allocate=tape.allocate, rng=np.random.default_rng()):
+    value, memory = allocate(shape, like)
+    memory[...] = rng.random()
+    return value, memory
+head.allocate = layers.allocate = products.allocate = tape.allocate = allocate
 """
 HIDE_KERNELS = """
 import sys
@@ -88,6 +98,12 @@ def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_ha
     assert (separate.result.weights_sha256, separate.result.ledger) == (HASHES[name], joint.result.ledger)
     assert list_values(separate, "loss") == list_values(joint, "loss")
     assert separate.reports[0].probe == joint.reports[0].probe
+
+
+@pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])
+def test_chunks_of_logits_and_the_contents_of_new_memory_change_no_result(tmp_path, name):
+    code = extend_recipe(tmp_path, SMALL_CHUNKS_OF_UNDEFINED_MEMORY)
+    assert train_job(name, tmp_path, code=code).result.weights_sha256 == HASHES[name]
 
 
 def test_a_job_resumes_on_the_slowest_target_and_on_more_ranks(tmp_path):

@@ -25,7 +25,7 @@ from .arrays import (
 SIGNATURES = {
     "count_scratch_bytes": (0, 0),
     "count_attention_floats": (1, 0),
-    "matmul": (14, 0),
+    "matmul": (15, 0),
     "attend": (17, 1),
     "rms_norm": (5, 1),
     "differentiate_rms_norm": (7, 1),
@@ -65,6 +65,16 @@ class Attention:
     window: int | None = None
 
 
+class Rows:
+    """The rows at which a vector of flags is set. Many products share them, so they are not validated in each."""
+
+    def __init__(self, flags: Array) -> None:
+        self.limit = flags.size
+        self.indexes = np.flatnonzero(flags)
+        self.indexes.flags.writeable = False
+        self.address = get_input(self.indexes, self.indexes.shape, INT64)
+
+
 class Kernels:
     """One build of the library. Threads divide the outputs, never a sum, so their number affects no result."""
 
@@ -78,21 +88,22 @@ class Kernels:
         self._pool = ThreadPoolExecutor(max(1, threads - 1), "muster-kernels")
         self._local = threading.local()
 
-    def matmul(self, a: Array, b: Array, out: Array, *, adds: bool = False) -> None:
-        """Write a @ b to `out`, or add it. The operands may have any strides, and `b` may have a 16-bit type."""
+    def matmul(self, a: Array, b: Array, out: Array, *, adds: bool = False, rows: Rows | None = None) -> None:
+        """Write a @ b to `out`, or add it, in all or some `rows`. Any strides work, and `b` may have a 16-bit type."""
         stride = get_row_stride(out, a, b)
         m, n = out.shape
         are_matrices = a.ndim == 2 and b.ndim == 2
         require(are_matrices and (len(a), a.shape[1], n) == (m, *b.shape), "shapes (m, k), (k, n), (m, n)", a, b, out)
         b_type = _find_type_number(b.dtype)
         require(a.dtype == FLOAT32 and b_type is not None, "float32 times float32, bfloat16 or float16", a, b)
-        left = len(b), get_address(a), *a.strides
+        require(rows is None or rows.limit == m, "the matrix for which the rows were selected", a)
+        left = *((0, m) if rows is None else (rows.address, len(rows.indexes))), len(b), get_address(a), *a.strides
         right = get_address(b)
         result = get_address(out)
 
         def multiply(begin: int, end: int) -> None:
             columns = right + begin * b.strides[1], *b.strides, b_type
-            self._library.matmul(self._get_scratch(), m, end - begin, *left, *columns, result + 4 * begin, stride, adds)
+            self._library.matmul(self._get_scratch(), end - begin, *left, *columns, result + 4 * begin, stride, adds)
 
         self._divide(multiply, n, THREAD_COLUMNS, m * b.size)
 

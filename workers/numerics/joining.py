@@ -21,15 +21,15 @@ PASS_TOKENS = 48
 """The fixed cost of a pass, in tokens of padding."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class JointPass:
     """The rows of each tensor belong to `count` micro-batches, in equal parts."""
 
     count: int
-    distinct_rows: Array
-    """The rows without those that repeat the beginning of the first sample, such as a system prompt."""
+    is_needed: Array
+    """For each row, whether a label of its sample is at or after it. Other rows affect neither loss nor gradients."""
     sources: Array
-    """For each row, the index among `distinct_rows` of the row that has its values in every forward operator."""
+    """For each row, the first one with the same values in the forward pass, as in a shared system prompt."""
     totals: list[list[float]] = field(default_factory=list)
     """Each micro-batch's part of the loss, and then of its weight. The operator that sums them appends these."""
 
@@ -38,14 +38,13 @@ PRESENT: ContextVar[JointPass | None] = ContextVar("joint pass", default=None)
 
 
 @contextmanager
-def running_jointly(count: int, inputs: Sequence[Array]) -> Iterator[JointPass]:
-    """Set PRESENT for a pass of a causal model. `inputs` are the joined columns, without the labels."""
-    is_repeated = np.logical_and.accumulate(np.all([column == column[0] for column in inputs], 0), 1)
-    is_repeated[0] = False
-    sources = np.where(
-        is_repeated, np.arange(is_repeated.shape[1]), (~is_repeated).cumsum().reshape(is_repeated.shape) - 1
-    )
-    joint = JointPass(count, np.flatnonzero(~is_repeated), sources.ravel())
+def running_jointly(count: int, columns: Sequence[Array], padding: Sequence[int]) -> Iterator[JointPass]:
+    """Set PRESENT for a pass of a causal model, whose last column has the labels."""
+    *inputs, labels = columns
+    is_needed = np.logical_or.accumulate(labels[:, ::-1] != padding[-1], 1)[:, ::-1]
+    is_repeated = np.logical_and.accumulate(np.all([each == each[0] for each in inputs], 0), 1) & is_needed[0]
+    rows = np.arange(labels.size).reshape(labels.shape)
+    joint = JointPass(count, is_needed.ravel(), np.where(is_repeated, rows[0], rows).ravel())
     token = PRESENT.set(joint)
     try:
         yield joint

@@ -22,12 +22,18 @@ def test_passes_are_subtrees_that_fit_and_save_time(shapes, expected):
     assert list(joining.choose_passes(8, shapes, 300)) == expected
 
 
-def test_only_beginnings_with_equal_ids_and_positions_share_rows():
-    samples = ([5, 6, 7, 8], [0, 1, 2, 3]), ([5, 6, 9, 8], [0, 1, 2, 3]), ([5, 6, 7], [0, 0, 1]), ([4], [0])
-    columns = joining.join_columns([[np.array([column]) for column in each] for each in samples], (1, 0))
-    assert columns[0].tolist() == [[5, 6, 7, 8], [5, 6, 9, 8], [5, 6, 7, 1], [4, 1, 1, 1]]
-    with joining.running_jointly(4, columns) as joint:
+def test_only_needed_beginnings_with_equal_ids_and_positions_share_rows():
+    samples = [
+        ([5, 6, 7, 8], [0, 1, 2, 3], [-1, -1, 8, -1]),
+        ([5, 6, 7, 8], [0, 1, 2, 3], [-1, -1, -1, 3]),
+        ([5, 6, 7], [0, 0, 1], [-1, 7, -1]),
+        ([4], [0], [-1]),
+    ]
+    padding = 1, 0, -1
+    columns = joining.join_columns([[np.array([column]) for column in each] for each in samples], padding)
+    assert columns[0].tolist() == [[5, 6, 7, 8], [5, 6, 7, 8], [5, 6, 7, 1], [4, 1, 1, 1]]
+    with joining.running_jointly(4, columns, padding) as joint:
         assert joining.PRESENT.get() is joint
     assert joining.PRESENT.get() is None
-    assert joint.distinct_rows[joint.sources].tolist() == [0, 1, 2, 3, 0, 1, 6, 7, 0, *range(9, 16)]
-    assert len(joint.distinct_rows) == 13
+    assert joint.sources.tolist() == [0, 1, 2, 3, 0, 1, 2, 7, 0, *range(9, 16)]
+    assert np.flatnonzero(joint.is_needed).tolist() == [0, 1, 2, 4, 5, 6, 7, 8, 9]

@@ -11,7 +11,7 @@ import pytest
 from service.settings import ROOT
 from tests.kernel_cases import CASES, DIGESTS, check_case, draw, empty
 from workers.kernels import bindings, build
-from workers.kernels.bindings import Attention, Kernels
+from workers.kernels.bindings import Attention, Kernels, Rows
 from workers.kernels.library import list_targets, load_library
 
 
@@ -65,6 +65,7 @@ SQUARE = empty(2, 2)
 BAD_CALLS = {
     "inner sizes": lambda k: k.matmul(empty(2, 3), empty(4, 2), empty(2, 2)),
     "small output": lambda k: k.matmul(empty(2, 3), empty(3, 2), empty(1, 2)),
+    "rows of another matrix": lambda k: k.matmul(empty(2, 3), empty(3, 2), empty(2, 2), rows=Rows(np.ones(3))),
     "float64 input": lambda k: k.matmul(np.ones((2, 3)), empty(3, 2), empty(2, 2)),
     "integer weight": lambda k: k.matmul(empty(2, 3), np.ones((3, 2), np.int8), empty(2, 2)),
     "transposed output": lambda k: k.matmul(empty(2, 3), empty(3, 2), empty(2, 2).T),

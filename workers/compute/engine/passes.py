@@ -306,7 +306,7 @@ class PassRunner:
         arrays = join_columns([each.arrays for each in batches], self._hooks.joint_padding)
         batch = replace(batches[0], samples=len(arrays[0]), arrays=arrays, accumulate=accumulate)
         self.last_batch = arrays
-        with running_jointly(len(batches), arrays[:-1]) as joint:
+        with running_jointly(len(batches), arrays, self._hooks.joint_padding) as joint:
             self._backward(self._forward(batch, 0, 0.0), 0, len(batches), range(*node))
         losses, weights = joint.totals[:2]  # recomputation may add the same again
         return [BackwardResult(None, *each) for each in zip(losses, weights, strict=True)]

@@ -81,6 +81,19 @@ static void compute_outputs(const Attention *at, Block block) {
     multiply(at->scratch, block.rows, at->size, block.keys, weights, values, outputs, at->query_width, 0);
 }
 
+/* A token that sees only itself, as padding does, gets its value. Adding zero gives the sign that a product would. */
+static void attend_to_itself(const Attention *at, Block block) {
+    for (long i = 0; i < at->size; i++) {
+        long query = block.query_offset + i, key = block.key_offset + i;
+        if (!at->d_queries) {
+            at->outputs[query] = at->values[key] + 0.0f;
+            continue;
+        }
+        at->d_queries[query] = 0;
+        at->d_values[key] += at->outputs[query];
+    }
+}
+
 static void attend_head(const Attention *at, Document document, long head) {
     const long group = head / (at->query_width / at->key_width);
     for (long top = 0; top < document.queries; top += QUERY_BLOCK) {
@@ -90,6 +103,10 @@ static void attend_head(const Attention *at, Document document, long head) {
         block.query_offset = (document.first_query + top) * at->query_width + head * at->size;
         block.key_offset = (document.first_key + skipped) * at->key_width + group * at->size;
         block.keys = position + block.rows - skipped;
+        if (document.keys == 1) {
+            attend_to_itself(at, block);
+            continue;
+        }
         compute_weights(at, block);
         if (at->d_queries) differentiate_block(at, block);
         else compute_outputs(at, block);

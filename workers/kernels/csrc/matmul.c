@@ -43,6 +43,7 @@ struct Scratch {
     float block[(BLOCK_ROWS + WIDTH) * PITCH];
     float panel[CHAIN * TILE_COLUMNS];
     float edge[TILE_ROWS * WIDTH];
+    long row_offsets[BLOCK_ROWS];
     long lines[CHAIN * (TILE_COLUMNS * 4 / LINE + 1)];
 };
 
@@ -102,11 +103,11 @@ INLINE void transpose_square(Words *rows) {
     }
 }
 
-/* Pack up to WIDTH contiguous columns as far as whole vectors reach, and return the number of packed rows. */
-INLINE long pack_columns(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
+/* Pack up to WIDTH contiguous columns that fill at least one vector. The last vector may overlap the one before. */
+INLINE void pack_columns(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
     const long step = sizeof(Words) / get_item_size(type);
-    long row = 0;
-    for (; row + step <= rows; row += step) {
+    for (long next = 0; next < rows; next += step) {
+        const long row = MIN(next, rows - step);
         Words square[WIDTH];
         UNROLL for (int i = 0; i < WIDTH; i++)
             square[i] = __builtin_bit_cast(Words, load(move_to(x, row, MIN(i, columns - 1)).data));
@@ -117,20 +118,27 @@ INLINE long pack_columns(float *out, long pitch, Matrix x, long rows, long colum
             if (type != FLOAT32) store(to + pitch, widen(square[i] >> 16, type));
         }
     }
-    return row;
 }
 
 INLINE void pack_type(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
     const long item = get_item_size(type);
-    long copied = x.column_stride == item ? columns / WIDTH * WIDTH : 0;
-    for (long row = 0; copied && row < rows; row++)
-        for (long at = 0; at < copied; at += WIDTH)
-            store(out + row * pitch + at, load_widened(x.data + row * x.row_stride + at * item, type));
-    for (long at = copied; at < columns; at += WIDTH) {
-        long count = MIN(WIDTH, columns - at);
-        long row = x.row_stride == item ? pack_columns(out + at, pitch, move_to(x, 0, at), rows, count, type) : 0;
-        for (; row < rows; row++)
-            store(out + row * pitch + at, gather_widened(move_to(x, row, at).data, x.column_stride, count, type));
+    if (x.column_stride == item && columns >= WIDTH) {
+        for (long row = 0; row < rows; row++, out += pitch, x.data += x.row_stride) {
+            long at = 0;
+            for (; at + WIDTH <= columns; at += WIDTH) store(out + at, load_widened(x.data + at * item, type));
+            if (at == columns) continue;
+            store(out + at, 0);
+            store(out + columns - WIDTH, load_widened(x.data + (columns - WIDTH) * item, type));
+        }
+        return;
+    }
+    for (long at = 0; at < columns; at += WIDTH) {
+        const long count = MIN(WIDTH, columns - at);
+        if (x.row_stride == item && rows * item >= (long)sizeof(Words))
+            pack_columns(out + at, pitch, move_to(x, 0, at), rows, count, type);
+        else
+            for (long row = 0; row < rows; row++)
+                store(out + row * pitch + at, gather_widened(move_to(x, row, at).data, x.column_stride, count, type));
     }
 }
 
@@ -149,7 +157,8 @@ INLINE void add_term(Floats sums[][TILE_VECTORS], int rows, int vectors, const f
 typedef struct {
     const float *a, *b;
     float *c;
-    long stride, depth;
+    const long *row_offsets; /* in floats from c */
+    long depth;
     int adds;
     Prefetch next;
 } Tile;
@@ -160,7 +169,7 @@ INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
     UNROLL for (int i = 0; i < rows; i++)
         UNROLL for (int j = 0; j < vectors; j++) {
             sums[i][j] = 0;
-            __builtin_prefetch(tile->c + i * tile->stride + j * WIDTH, 1, 2);
+            __builtin_prefetch(tile->c + tile->row_offsets[i] + j * WIDTH, 1, 2);
         }
     const float *a = tile->a, *b = tile->b, *end = a + tile->depth;
     for (Prefetch next = tile->next; end - a >= 4; a += 4, b += 4 * TILE_COLUMNS) {
@@ -169,13 +178,13 @@ INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
     }
     for (; a < end; a++, b += TILE_COLUMNS) add_term(sums, rows, vectors, a, b);
     float *c = tile->c;
-    const long stride = tile->stride;
+    const long *offsets = tile->row_offsets;
     if (tile->adds) {
         UNROLL for (int i = 0; i < rows; i++)
-            UNROLL for (int j = 0; j < vectors; j++) sums[i][j] += load(c + i * stride + j * WIDTH);
+            UNROLL for (int j = 0; j < vectors; j++) sums[i][j] += load(c + offsets[i] + j * WIDTH);
     }
     UNROLL for (int i = 0; i < rows; i++)
-        UNROLL for (int j = 0; j < vectors; j++) store(c + i * stride + j * WIDTH, sums[i][j]);
+        UNROLL for (int j = 0; j < vectors; j++) store(c + offsets[i] + j * WIDTH, sums[i][j]);
 }
 
 /* Compute a tile of TILE_VECTORS vectors if it `is_wide`, and otherwise of one. */
@@ -189,22 +198,21 @@ static __attribute__((noinline)) void dispatch_tile(const Tile *tile, long rows,
     CASE(12) CASE(11) CASE(10) CASE(9) CASE(8) CASE(7) CASE(6) CASE(5) CASE(4) CASE(3) CASE(2) CASE(1)
 }
 
-static void copy_rows(float *to, long to_stride, const float *from, long from_stride, long rows, long columns) {
-    for (long i = 0; i < rows; i++)
-        for (long j = 0; j < columns; j++) to[i * to_stride + j] = from[i * from_stride + j];
-}
-
 /* Compute a tile of fewer than TILE_COLUMNS columns. The last, partial vector goes through `edge`. */
 static void compute_narrow_tile(Tile tile, long rows, long columns, float *edge) {
     for (; columns >= WIDTH; columns -= WIDTH, tile.b += WIDTH, tile.c += WIDTH) dispatch_tile(&tile, rows, 0);
     if (!columns) return;
+    long offsets[TILE_ROWS];
     Tile padded = tile;
     padded.c = edge;
-    padded.stride = WIDTH;
-    for (long i = 0; i < rows; i++) store(edge + i * WIDTH, 0);
-    if (tile.adds) copy_rows(edge, WIDTH, tile.c, tile.stride, rows, columns);
+    padded.row_offsets = offsets;
+    for (long i = 0; i < rows; i++) {
+        offsets[i] = i * WIDTH;
+        if (tile.adds) store(edge + offsets[i], gather_widened((char *)(tile.c + tile.row_offsets[i]), 4, columns, FLOAT32));
+    }
     dispatch_tile(&padded, rows, 0);
-    copy_rows(tile.c, tile.stride, edge, WIDTH, rows, columns);
+    for (long i = 0; i < rows; i++)
+        for (long j = 0; j < columns; j++) tile.c[tile.row_offsets[i] + j] = edge[offsets[i] + j];
 }
 
 /* Write the offset of each cache line of a panel of b, and return their number. */
@@ -232,7 +240,8 @@ static void multiply_block(Scratch *scratch, long rows, long n, Matrix b, Tile f
         for (long i = 0, top = 0; i < tiles; i++) {
             long count = rows * (i + 1) / tiles - top; /* a short tile could not hide the latency of its additions */
             tile.a = scratch->block + top * PITCH;
-            tile.c = first.c + top * first.stride + left;
+            tile.c = first.c + left;
+            tile.row_offsets = scratch->row_offsets + top;
             tile.next.offset = scratch->lines + MIN(i * share, lines);
             tile.next.end = scratch->lines + MIN((i + 1) * share, lines);
             if (columns == TILE_COLUMNS) dispatch_tile(&tile, count, 1);
@@ -242,23 +251,33 @@ static void multiply_block(Scratch *scratch, long rows, long n, Matrix b, Tile f
     }
 }
 
-void multiply(Scratch *scratch, long m, long n, long k, Matrix a, Matrix b, float *c, long stride, int adds) {
+/* Like `multiply`, but only for the m `selected` rows of a and c, unless that is null. */
+static void multiply_rows(Scratch *scratch, const long *selected, long m, long n, long k, Matrix a, Matrix b, float *c,
+                          long stride, int adds) {
     const long blocks = (m + BLOCK_ROWS - 1) / BLOCK_ROWS;
     const long height = blocks ? ((m + blocks - 1) / blocks + TILE_ROWS - 1) / TILE_ROWS * TILE_ROWS : 0;
-    for (long top = 0; top < m; top += height)
+    for (long top = 0; top < m; top += height) {
+        const long rows = MIN(height, m - top);
+        for (long i = 0; i < rows; i++) scratch->row_offsets[i] = (selected ? selected[top + i] : top + i) * stride;
         for (long front = 0; front < MAX(k, 1); front += CHAIN) {
-            long rows = MIN(height, m - top);
-            Tile first = {.b = scratch->panel, .c = c + top * stride, .stride = stride, .depth = MIN(CHAIN, k - front)};
-            first.adds = adds || front;
-            pack_type(scratch->block, PITCH, move_to(a, top, front), rows, first.depth, FLOAT32);
+            Tile first = {.b = scratch->panel, .c = c, .depth = MIN(CHAIN, k - front), .adds = adds || front};
+            if (!selected) pack_type(scratch->block, PITCH, move_to(a, top, front), rows, first.depth, FLOAT32);
+            for (long i = 0; selected && i < rows; i++)
+                pack_type(scratch->block + i * PITCH, PITCH, move_to(a, selected[top + i], front), 1, first.depth, FLOAT32);
             multiply_block(scratch, rows, n, move_to(b, front, 0), first, n * k >= MIN_PREFETCHED);
         }
+    }
 }
 
-EXPORT void matmul(Scratch *scratch, long m, long n, long k, const char *a, long a_row_stride, long a_column_stride,
-                   const char *b, long b_row_stride, long b_column_stride, long b_type, float *c, long stride, long adds) {
+void multiply(Scratch *scratch, long m, long n, long k, Matrix a, Matrix b, float *c, long stride, int adds) {
+    multiply_rows(scratch, 0, m, n, k, a, b, c, stride, adds);
+}
+
+EXPORT void matmul(Scratch *scratch, long n, const long *selected, long m, long k, const char *a, long a_row_stride,
+                   long a_column_stride, const char *b, long b_row_stride, long b_column_stride, long b_type, float *c,
+                   long stride, long adds) {
     USE_IEEE_MODE;
     Matrix left = {a, a_row_stride, a_column_stride, FLOAT32};
     Matrix right = {b, b_row_stride, b_column_stride, (Type)b_type};
-    multiply(scratch, m, n, k, left, right, c, stride, adds != 0);
+    multiply_rows(scratch, selected, m, n, k, left, right, c, stride, adds != 0);
 }

@@ -69,6 +69,7 @@ class Logits(Operation):
         self._tokens = np.flatnonzero(rows >= 0)
         self._rows = rows[self._tokens]
         self._statistics = np.zeros((3, len(self._tokens)), np.float32)
+        self._statistics[1] = np.inf  # a token that the startup trace skips then has a softmax of zero
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward. A frozen table needs only the mean of its rows under the softmax for the gradient."""
@@ -84,6 +85,7 @@ class Logits(Operation):
         means: Any = None
         if wants_hidden and not is_trained:  # all tokens get a row, so that the memory estimate covers any labels
             tensor, means = allocate(hidden.shape, hidden)
+            means.fill(0)
             saved.append(tensor)
         # An odd number of cache lines spreads the rows over the cache's sets.
         logits, memory = allocate((min(len(hidden), step), (len(table) + 15) // 16 * 16 | 16), hidden)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 from mindspore import Tensor
 
+from workers.compute.internals.runtime import share_memory
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import Attention, GateFactors, Kernels
 
@@ -44,6 +45,37 @@ class RMSNorm(Operation):
         d_weight, total = allocate(weight.shape, gradient)
         self.add_micro_batches(len(x), write, total)
         return d_x, d_weight
+
+
+class ResidualNorm(RMSNorm):
+    """Returns x beside its norm. The tape then need not add two gradients of x, which takes longer than the norm."""
+
+    def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
+        """See Operation.forward."""
+        y, saved = super().forward(*inputs)
+        x = inputs[0]
+        return (share_memory(x) if isinstance(x, Tensor) else x, y), saved
+
+    def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
+        """See Operation.backward."""
+        d_x, d_weight = super().backward(gradients[1:], *saved)
+        read(d_x)[...] += read(gradients[0])
+        return d_x, d_weight
+
+
+class Add(Operation):
+    """Adds two tensors of one shape. MindSpore's operator would first copy those that are not from its pool."""
+
+    def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
+        """See Operation.forward."""
+        left, right = map(read, inputs)
+        total, memory = allocate(left.shape, inputs[0])
+        np.add(left, right, out=memory)
+        return total, ()
+
+    def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
+        """See Operation.backward."""
+        return gradients[0], gradients[0]
 
 
 class Gate(Operation):

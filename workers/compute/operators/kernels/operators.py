@@ -1,7 +1,7 @@
 """The operators that a recipe gets. They take tensors in training, and NumPy arrays in decoding, with equal results."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 
 import numpy as np
@@ -13,7 +13,7 @@ from workers.kernels.series import compute_cos_sin
 
 from . import products
 from .head import Logits, LogSumExp, Lookup, Total
-from .layers import Gate, Heads, RMSNorm
+from .layers import Add, Gate, Heads, ResidualNorm, RMSNorm
 from .tape import Value, read
 
 GELU_A = math.sqrt(8 / math.pi)
@@ -41,6 +41,11 @@ class KernelOperators:
     def rms_norm(self, x: Value, weight: Value, eps: float) -> Value:
         """Divide each row by its root mean square, and multiply it by `weight`."""
         return RMSNorm(self.kernels, weight, eps).apply(x, weight)
+
+    def add_branch(self, x: Value, weight: Value, eps: float, branch: Callable[[Value], Value]) -> Value:
+        """Return x + branch(rms_norm(x))."""
+        residual, normalized = ResidualNorm(self.kernels, weight, eps).apply(x, weight)
+        return Add(self.kernels).apply(residual, branch(normalized))
 
     def gate(self, activation: str, gate: Value, up: Value) -> Value:
         """Return the activation of `gate`, times `up`."""

@@ -1,6 +1,7 @@
 """Projections: x Wᵀ with a bias and a LoRA adapter, and with one weight for each group of rows."""
 
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -8,7 +9,8 @@ import numpy as np
 from mindspore import Tensor
 
 from workers.kernels.arrays import Array
-from workers.kernels.bindings import Kernels
+from workers.kernels.bindings import Kernels, Rows
+from workers.numerics.joining import JointPass
 
 from .tape import Gradients, Operation, Value, allocate, copy_to_tensor, read
 
@@ -26,8 +28,21 @@ class Projection(NamedTuple):
 
 
 FIELDS = len(Projection._fields)
-MAX_DISTINCT_SHARE = 0.9
-"""If more rows are distinct, copying them takes longer than computing the others again."""
+
+
+class RowSelection:
+    """The rows that the projections of a joint pass compute. Each micro-batch has its own gradients of a shared row."""
+
+    def __init__(self, joint: JointPass) -> None:
+        is_first = joint.sources == np.arange(len(joint.sources))
+        self.forward = Rows(joint.is_needed & is_first)
+        self.backward = Rows(joint.is_needed)
+        self.unneeded = np.flatnonzero(~joint.is_needed)
+        self.copies = np.flatnonzero(joint.is_needed & ~is_first)
+        self.originals = joint.sources[self.copies]
+
+
+_select_rows = lru_cache(1)(RowSelection)
 
 
 def multiply(kernels: Kernels, a: Array, b: Array, like: Value) -> tuple[Value, Array]:
@@ -43,18 +58,16 @@ class Linear(Operation):
     def __init__(self, kernels: Kernels, projections: Sequence[Projection]) -> None:
         super().__init__(kernels)
         self._projections = projections
-        joint = self.joint
-        self._sharing = joint if joint and len(joint.distinct_rows) <= MAX_DISTINCT_SHARE * len(joint.sources) else None
+        self._rows = _select_rows(self.joint) if self.joint else None
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward. It saves x if a weight's gradient needs that, and each adapter's A x."""
         x = inputs[0]
         values = read(x)
-        distinct = values if self._sharing is None else values.take(self._sharing.distinct_rows, 0)
         outputs = []
         saved = [x if any(self.wanted[1:]) else None]
         for each in self._projections:
-            y, memory = self._multiply_distinct_rows(distinct, read(each.weight).T, x)
+            y, memory = self._multiply(values, read(each.weight).T, x)
             outputs.append(y)
             if each.bias is not None:
                 memory += read(each.bias)
@@ -68,23 +81,26 @@ class Linear(Operation):
         like = gradients[0]
         shape = len(read(like)), self._projections[0].weight.shape[1]
         d_x, memory = allocate(shape, like) if self.wanted[0] else (None, None)
+        if memory is not None and self._rows:
+            memory[self._rows.unneeded] = 0
         results = [d_x]
         for index, (each, d_y) in enumerate(zip(self._projections, map(read, gradients), strict=True)):
             wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
             if memory is not None:
-                kernels.matmul(d_y, read(each.weight), memory, adds=index > 0)
+                kernels.matmul(d_y, read(each.weight), memory, adds=index > 0, rows=self._rows and self._rows.backward)
             d_weight = self.multiply_rows(d_y, read(x), like) if wanted.weight else None
             d_bias = self._add_rows(d_y) if wanted.bias else None
             adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
             results += Projection(d_weight, d_bias, *adapter, scale=None)  # type: ignore[arg-type,misc]
         return results
 
-    def _multiply_distinct_rows(self, distinct: Array, weight: Array, like: Value) -> tuple[Value, Array]:
-        """Only the forward pass can share rows, because each micro-batch has its own gradients."""
-        if self._sharing is None:
-            return multiply(self.kernels, distinct, weight, like)
-        y, memory = allocate((len(self._sharing.sources), weight.shape[1]), like)
-        multiply(self.kernels, distinct, weight, None)[1].take(self._sharing.sources, 0, memory, "clip")
+    def _multiply(self, x: Array, weight: Array, like: Value) -> tuple[Value, Array]:
+        if (rows := self._rows) is None:
+            return multiply(self.kernels, x, weight, like)
+        y, memory = allocate((len(x), weight.shape[1]), like)
+        self.kernels.matmul(x, weight, memory, rows=rows.forward)
+        memory[rows.copies] = memory[rows.originals]
+        memory[rows.unneeded] = 0
         return y, memory
 
     def _add_rows(self, x: Array) -> Tensor:

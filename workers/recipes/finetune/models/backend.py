@@ -30,6 +30,8 @@ class Backend(ABC):
     """`mindspore.ops` or `mindspore.mint`, for the functions that both have, such as `cat` and `split`."""
     attention_class = Attention
     mlp_class = MLP
+    layer_class: Any = None
+    """Replaces `DecoderLayer`."""
 
     def __init__(self, ctx: "Context") -> None:
         self.ctx = ctx

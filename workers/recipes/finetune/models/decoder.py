@@ -161,7 +161,7 @@ def create_layer(root: Scope, index: int, window: int | None, rotary_tables: Rot
     if config.experts and index in config.experts.layers:
         return SparseLayer(scope, attention, MixtureOfExperts(scope.enter("mlp"), config.experts))
     mlp = create_mlp(scope.enter("mlp"), config.intermediate_size)
-    layer_class = PostNormLayer if config.post_norms else DecoderLayer
+    layer_class = PostNormLayer if config.post_norms else root.backend.layer_class or DecoderLayer
     return layer_class(scope, attention, mlp)
 
 

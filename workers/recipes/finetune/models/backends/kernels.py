@@ -10,6 +10,7 @@ from mindspore import Parameter, Tensor, nn
 from ...settings import Params
 from ..backend import Documents, HeadOperators
 from ..config import Config
+from ..decoder import DecoderLayer
 from ..decoding import host
 from ..decoding.cache import Cache, Forms, attend
 from ..host_forms import HostMoveRows
@@ -36,6 +37,7 @@ class KernelBackend(PlainBackend):
         self.kernels = kernels
         self.attention_class = KernelSelfAttention
         self.mlp_class = KernelMLP
+        self.layer_class = partial(KernelLayer, kernels)
         self._shared: dict[Hashable, tuple[Unrotated, Any]] = {}
 
     def create_linear(self, weight: Parameter, bias: Parameter | None, lora: LoRA | None) -> Linear:
@@ -140,6 +142,22 @@ class KernelSelfAttention(Attention):
         return self.o_proj(self.attend(queries, keys, values, mask), shared)
 
 
+class KernelLayer(DecoderLayer):
+    """Leaves the residual connections to the kernels."""
+
+    def __init__(self, kernels: Any, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.kernels = kernels
+
+    def construct(self, x: Tensor, mask: Tensor) -> Tensor:
+        x = self.add_branch(x, self.input_layernorm, lambda normalized: self.self_attn(normalized, mask))
+        return self.add_branch(x, self.post_attention_layernorm, self.mlp)
+
+    def add_branch(self, x: Tensor, norm: RMSNorm, branch: Any) -> Tensor:
+        """Return x + branch(norm(x))."""
+        return self.kernels.add_branch(x, norm.weight + 1 if norm.is_centered else norm.weight, norm.eps, branch)
+
+
 class KernelGate(nn.Cell):  # type: ignore[misc]
     """A gated linear unit."""
 
@@ -213,5 +231,7 @@ class KernelCache(Cache):
 
 def create_forms(multiply: host.Multiply) -> Forms:
     """Return the forms for decoding. The cells that call the kernels run the code that trains."""
-    own: Forms = {kind: kind.construct for kind in (KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)}
+    own: Forms = {
+        kind: kind.construct for kind in (KernelLayer, KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)
+    }
     return {**host.create_forms(multiply), **own, KernelSelfAttention: attend}
