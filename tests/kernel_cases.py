@@ -18,6 +18,7 @@ TOLERANCE = 3e-6
 DIGESTS = {
     "multiply": "27338a5e8d02f612",
     "attend": "c76506c862adf7fb",
+    "recur": "976cf41946602f38",
     "normalize": "cdded910f398967a",
     "rotate": "8b8f428a7a1ced30",
     "gate": "33156a0db209463d",
@@ -112,6 +113,45 @@ def attend(kernels, rng):
         yield from zip((out, *gradients), attend_in_float64(attention, inputs, d_out), strict=True)
 
 
+def run_recurrence(queries, keys, values, alphas, betas):
+    queries, keys = (x.repeat(values.shape[2] // x.shape[2], 2) for x in (queries, keys))
+    state = np.zeros((*keys[:, 0].shape, values.shape[3]))
+    outputs = []
+    for q, k, v, alpha, beta in zip(*(x.swapaxes(0, 1) for x in (queries, keys, values, alphas, betas)), strict=True):
+        state = state * alpha[..., None, None]
+        state = state + k[..., None] * (beta[..., None] * (v - (k[..., None] * state).sum(2)))[:, :, None]
+        outputs.append((q[..., None] * state).sum(2))
+    return np.stack(outputs, 1)
+
+
+def recur(kernels, rng):
+    """Complex steps give exact derivatives of the recurrence, for some elements of each input."""
+    for samples, length, key_heads, heads, key_size, size in (
+        (1, 1, 1, 1, 1, 1),
+        (2, 64, 1, 2, 3, 17),
+        (1, 67, 2, 4, 18, 5),
+    ):
+        inputs = [
+            *draw(rng, 2, samples, length, key_heads, key_size, scale=0.4),
+            draw(rng, samples, length, heads, size),
+        ]
+        inputs += [*np.abs(draw(rng, 2, samples, length, heads))]
+        inputs[3][:, length // 2] = 0
+        d_out = draw(rng, *inputs[2].shape)
+        out, *gradients = (empty(*x.shape) for x in (d_out, *inputs))
+        kernels.run_delta_rule(inputs, out)
+        kernels.differentiate_delta_rule(inputs, d_out, gradients)
+        yield out, run_recurrence(*(x.astype(float) for x in inputs))
+        for index, gradient in enumerate(gradients):
+            places = [0, *rng.integers(gradient.size, size=6), gradient.size - 1]
+            expected = []
+            for place in places:
+                stepped = [x.astype(complex) for x in inputs]
+                stepped[index].flat[place] += 1e-20j
+                expected.append((run_recurrence(*stepped).imag * d_out).sum() * 1e20)
+            yield gradient.flat[places], np.array(expected)
+
+
 def normalize(kernels, rng):
     for rows, width in (1, 3), (5, 17), (580, 31), (3, 1201):
         x = draw(rng, rows, width, scale=9)
@@ -192,7 +232,7 @@ def update(kernels, rng):
         yield from zip(state, (weight, mean, square), strict=True)
 
 
-CASES = {case.__name__: case for case in (multiply, attend, normalize, rotate, gate, softmax, update)}
+CASES = {case.__name__: case for case in (multiply, attend, recur, normalize, rotate, gate, softmax, update)}
 
 
 def check_case(name, kernels):

@@ -27,6 +27,9 @@ SIGNATURES = {
     "count_attention_floats": (1, 0),
     "matmul": (15, 0),
     "attend": (17, 1),
+    "count_delta_rule_floats": (3, 0),
+    "delta_rule": (5, 0),
+    "differentiate_delta_rule": (6, 0),
     "rms_norm": (5, 1),
     "differentiate_rms_norm": (7, 1),
     "rotate": (9, 1),
@@ -115,12 +118,22 @@ class Kernels:
         self, attention: Attention, inputs: Sequence[Array], d_out: Array, gradients: Sequence[Array]
     ) -> None:
         """Write the gradients of the queries, keys and values."""
-        addresses = [get_input(d_out, inputs[0].shape)]
-        for index, (gradient, each) in enumerate(zip(gradients, inputs, strict=True)):
-            addresses.append(get_output(gradient, each.shape, d_out, *inputs, *gradients[:index]))
+        addresses = get_input(d_out, inputs[0].shape), *_get_gradients(inputs, d_out, gradients)
         for gradient in gradients[1:]:
             gradient.fill(0)
         self._run_attention(attention, inputs, addresses)
+
+    def run_delta_rule(self, inputs: Sequence[Array], out: Array) -> None:
+        """Write the outputs for queries, keys and values of the shape (samples, length, heads, size), α and β."""
+        self._run_delta_rule(self._library.delta_rule, inputs, get_output(out, inputs[2].shape, *inputs))
+
+    def differentiate_delta_rule(self, inputs: Sequence[Array], d_out: Array, gradients: Sequence[Array]) -> None:
+        """Write the gradient of each input."""
+        addresses = np.array(_get_gradients(inputs, d_out, gradients), INT64)
+        for gradient in gradients[:2]:
+            gradient.fill(0)
+        function = self._library.differentiate_delta_rule
+        self._run_delta_rule(function, inputs, get_input(d_out, inputs[2].shape), get_address(addresses))
 
     def rms_norm(self, x: Array, weight: Array, eps: float, out: Array) -> None:
         """Divide each row by its root mean square, and multiply it by `weight`."""
@@ -203,6 +216,18 @@ class Kernels:
         # The heads of a group add to the same gradients, so they stay on one thread.
         self._divide(attend, shape[0] // attention.head_size, shape[0] // shape[1], queries.size * longest)
 
+    def _run_delta_rule(self, function: Callable[..., None], inputs: Sequence[Array], *arguments: int) -> None:
+        queries, _, values, _, _ = inputs
+        has_heads = queries.ndim == values.ndim == 4 and queries.size and values.shape[2] % queries.shape[2] == 0
+        require(has_heads, "groups of heads", queries, values)
+        samples, length, key_heads, key_size = queries.shape
+        heads, value_size = values.shape[2:]
+        shapes = *(queries.shape,) * 2, (samples, length, heads, value_size), *((samples, length, heads),) * 2
+        addresses = np.array([*map(get_input, inputs, shapes)], INT64)
+        sizes = np.array([length, heads, key_heads, key_size, value_size], INT64)
+        memory = allocate_aligned(self._library.count_delta_rule_floats(length, key_size, value_size))
+        function(get_address(memory), samples * length, get_address(sizes), get_address(addresses), *arguments)
+
     def _divide(self, compute: Callable[[int, int], None], count: int, multiple: int, products: int) -> None:
         """Give each thread a range of `count` outputs."""
         threads = min(self._threads, products // MIN_THREAD_PRODUCTS, count // multiple)
@@ -230,6 +255,11 @@ def _find_type_number(dtype: np.dtype[Any]) -> int | None:
     if dtype not in _type_numbers:  # reading a type's name takes microseconds
         _type_numbers[dtype] = WEIGHT_TYPES.get(dtype.name) if dtype.isnative else None
     return _type_numbers[dtype]
+
+
+def _get_gradients(inputs: Sequence[Array], d_out: Array, gradients: Sequence[Array]) -> list[int]:
+    pairs = enumerate(zip(gradients, inputs, strict=True))
+    return [get_output(gradient, x.shape, d_out, *inputs, *gradients[:index]) for index, (gradient, x) in pairs]
 
 
 def _get_norm_inputs(x: Array, weight: Array) -> tuple[int, ...]:

@@ -72,6 +72,7 @@ BAD_CALLS = {
     "overlapping output": lambda k: k.matmul(SQUARE, empty(2, 2), SQUARE),
     "read-only output": lambda k: k.gate(empty(2), empty(2), (1, 0), np.frombuffer(bytes(8), np.float32)),
     "strided input": lambda k: k.gate(empty(4)[::2], empty(2), (1, 0), empty(2)),
+    "short gate": lambda k: k.run_delta_rule([*empty(3, 1, 2, 1, 4), *empty(2, 1, 1, 1)], empty(1, 2, 1, 4)),
     "short weight": lambda k: k.rms_norm(empty(2, 3), empty(2), 1.0, empty(2, 3)),
     "short moment": lambda k: k.adamw((empty(3), empty(3), empty(2)), empty(3), (1, 1, 1, 1, 1)),
     "short column": lambda k: k.repeat_softmax(empty(2, 3), empty(2), empty(1)),

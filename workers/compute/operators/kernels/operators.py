@@ -12,6 +12,7 @@ from workers.kernels.bindings import GateFactors, Kernels
 from workers.kernels.series import compute_cos_sin
 
 from . import products
+from .delta_net import Convolution, DeltaRule, SplitHeads
 from .head import Logits, LogSumExp, Lookup, Total
 from .layers import Add, Gate, Heads, ResidualNorm, RMSNorm
 from .tape import Value, read
@@ -65,6 +66,18 @@ class KernelOperators:
     ) -> Heads:
         """Return the attention of one layer."""
         return Heads(self.kernels, size, scale, window, rotations, is_interleaved)
+
+    def split_heads(self, x: Tensor, size: int) -> Sequence[Tensor]:
+        """Divide heads of twice this size into their halves."""
+        return SplitHeads(self.kernels, size).apply(x)  # type: ignore[no-any-return]
+
+    def convolve(self, x: Tensor, weight: Parameter, positions: Tensor) -> Tensor:
+        """Return SiLU of DeltaNet's causal convolution."""
+        return Convolution(self.kernels, weight, read(positions)).apply(x, weight)
+
+    def run_delta_rule(self, *inputs: Tensor) -> Tensor:
+        """See Kernels.run_delta_rule."""
+        return DeltaRule(self.kernels).apply(*inputs)
 
     def look_up(self, table: Parameter, rows: Tensor) -> Tensor:
         """Return rows of an embedding table."""

@@ -31,7 +31,8 @@ class Backend(ABC):
     attention_class = Attention
     mlp_class = MLP
     layer_class: Any = None
-    """Replaces `DecoderLayer`."""
+    gated_attention_class: Any = None
+    """These two replace `DecoderLayer` and `GatedAttention`, if they are set."""
 
     def __init__(self, ctx: "Context") -> None:
         self.ctx = ctx

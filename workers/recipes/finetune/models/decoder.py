@@ -179,7 +179,8 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables, window: int | No
     )
     names = "qk" if config.qk_norm else ""
     norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
-    attention_class = GatedAttention if config.gates_attention else scope.backend.attention_class
+    gated_class = scope.backend.gated_attention_class or GatedAttention
+    attention_class = gated_class if config.gates_attention else scope.backend.attention_class
     partitions = [
         attention_class(
             each,

@@ -5,14 +5,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, Tensor, from_numpy, nn, ops
 
 from ...settings import Params
 from ..backend import Documents, HeadOperators
 from ..config import Config
-from ..decoder import DecoderLayer
+from ..decoder import DecoderLayer, GatedAttention
 from ..decoding import host
-from ..decoding.cache import Cache, Forms, attend
+from ..decoding.cache import Cache, Forms
+from ..delta_net import L2_EPS, Features, GatedDeltaNet
 from ..host_forms import HostMoveRows
 from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
 from ..linear import Linear, LoRA, Shared
@@ -36,6 +37,7 @@ class KernelBackend(PlainBackend):
         super().__init__(ctx)
         self.kernels = kernels
         self.attention_class = KernelSelfAttention
+        self.gated_attention_class = KernelGatedAttention
         self.mlp_class = KernelMLP
         self.layer_class = partial(KernelLayer, kernels)
         self._shared: dict[Hashable, tuple[Unrotated, Any]] = {}
@@ -67,6 +69,9 @@ class KernelBackend(PlainBackend):
         key = shape, id(rotations), config.interleaves_rope
         unrotated, heads = self._shared.setdefault(key, (Unrotated(config.head_dim), heads))
         return (unrotated,) * 2, KernelAttention(heads), (keep_axes,) * 2
+
+    def create_delta_net(self, features: Sequence[nn.Cell], gates: nn.Cell, output: nn.Cell) -> nn.Cell:
+        return KernelDeltaNet(features, gates, None, output)
 
     def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
         partition = super().create_expert_partition(projections, glu, span, count)
@@ -140,6 +145,41 @@ class KernelSelfAttention(Attention):
             queries = self.q_norm(queries, shared)
             keys = self.k_norm(keys, shared)
         return self.o_proj(self.attend(queries, keys, values, mask), shared)
+
+
+class KernelGatedAttention(GatedAttention):
+    """See `project_together`."""
+
+    def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
+        projected, keys, values = project_together(x, shared, self.q_proj, self.k_proj, self.v_proj)
+        queries, gates = self.q_proj.kernels.split_heads(projected, self.size)
+        heads = self.attend(self.q_norm(queries, shared), self.k_norm(keys, shared), values, mask)
+        return self.o_proj(heads * ops.sigmoid(gates), shared)
+
+
+class KernelDeltaNet(GatedDeltaNet):
+    """Computes the same from the weights of the same cells. Heads are not transposed, and the rule is recurrent."""
+
+    def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
+        output = self.output
+        kernels = output.z_proj.kernels
+        features = self.queries, self.keys, self.values
+        *projected, gate = project_together(x, shared, *(each.projection for each in features), output.z_proj)
+        inputs = [compute_features(each, values, positions) for each, values in zip(features, projected, strict=True)]
+        log_alpha, beta = (each.squeeze(3).swapaxes(1, 2) for each in self.gates(x, positions, shared))
+        heads = kernels.run_delta_rule(*inputs, ops.exp(log_alpha), beta)
+        heads = kernels.rms_norm(heads.reshape(-1, self.values.size), shared[output.index], output.eps)
+        return output.out_proj(kernels.gate("silu", gate, heads.reshape(gate.shape)), shared)
+
+
+def compute_features(cell: Features, projected: Tensor, positions: Tensor) -> Tensor:
+    """Return the heads of a `Features`, in the shape (samples, length, heads, size)."""
+    kernels = cell.projection.kernels
+    heads = kernels.convolve(projected, cell.kernel, positions).reshape(-1, cell.size)
+    if cell.norm:  # with these gains, RMSNorm gives an L2 norm
+        gains = np.full(cell.size, cell.norm / cell.size**0.5, np.float32)
+        heads = kernels.rms_norm(heads, from_numpy(gains), L2_EPS / cell.size)
+    return heads.reshape((*positions.shape, -1, cell.size))
 
 
 class KernelLayer(DecoderLayer):
@@ -234,4 +274,6 @@ def create_forms(multiply: host.Multiply) -> Forms:
     own: Forms = {
         kind: kind.construct for kind in (KernelLayer, KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)
     }
-    return {**host.create_forms(multiply), **own, KernelSelfAttention: attend}
+    plain = host.create_forms(multiply)
+    replaced = {KernelSelfAttention: Attention, KernelGatedAttention: GatedAttention, KernelDeltaNet: GatedDeltaNet}
+    return {**plain, **own, **{kind: plain[base] for kind, base in replaced.items()}}
