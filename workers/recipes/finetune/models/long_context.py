@@ -1,23 +1,13 @@
 """Forms of the layers that need less activation memory, for sequences with blockwise attention."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
 
 from mindspore import Tensor, float32, nn, ops
 
 from .decoder import Decoder
-from .experts import ExpertPartition
-from .host_forms import (
-    HostMoveRows,
-    HostRotary,
-    HostSwiGLU,
-    allocate,
-    differentiate_norm_into,
-    has_host_memory,
-    ignoring_overflow,
-    split_rows,
-)
-from .layers import MLP, HeadNorm, RMSNorm, RotaryHeads
-from .operators import IS_CPU, SwiGLU, broadcast, cast, matmul, rms_norm
+from .layers import MLP, HeadNorm, RMSNorm
+from .operators import IS_CPU, broadcast, cast, matmul, rms_norm
 
 if TYPE_CHECKING:
     from muster import Context
@@ -32,8 +22,6 @@ def reduce_activations(ctx: "Context", network: nn.Cell) -> None:
         if isinstance(decoder, Decoder) and decoder.is_blockwise:
             for layer in decoder.list_blocks():
                 replace_operators(layer)
-                if has_host_memory() and ctx.compute_dtype == float32:
-                    use_host_forms(layer)
                 ctx.eager(layer)
 
 
@@ -46,16 +34,11 @@ def replace_operators(layer: nn.Cell) -> None:
             cell.glu = ChunkedGate(cell.glu)
 
 
-def use_host_forms(layer: nn.Cell) -> None:
-    """Replace operators within a layer by those of host_forms.py."""
-    for _, cell in list(layer.cells_and_names()):
-        if isinstance(cell, RMSNorm | HeadNorm) and isinstance(cell.normalize, RecomputedNorm):
-            cell.normalize = HostNorm()
-        elif isinstance(cell, RotaryHeads):
-            cell.rotations = tuple(HostRotary((each.cos, each.sin, each.rotate_half)) for each in cell.rotations)
-        elif isinstance(cell, ExpertPartition):
-            cell.move = HostMoveRows()
-            cell.glu = HostSwiGLU() if isinstance(cell.glu, SwiGLU) else cell.glu
+def split_rows(elements: int, *matrices: Any) -> Iterator[list[Any]]:
+    """Yield views of equal ranges of the rows. A range of the first matrix has about this many elements."""
+    rows, width = matrices[0].shape
+    step = max(1, elements // width)
+    return ([x[begin : begin + step] for x in matrices] for begin in range(0, rows, step))
 
 
 class RecomputedNorm(nn.Cell):  # type: ignore[misc]
@@ -68,17 +51,6 @@ class RecomputedNorm(nn.Cell):  # type: ignore[misc]
         chunks = split_rows(CHUNK_ELEMENTS, x, gradient)
         d_x, d_weight = zip(*(differentiate_norm(a, d, weight, eps) for a, d in chunks), strict=True)
         return cast(ops.concat(d_x), x.dtype), ops.stack(d_weight).sum(0), None
-
-
-class HostNorm(RecomputedNorm):
-    """Writes the gradients of all chunks into one tensor. See host_forms.py."""
-
-    def bprop(self, x: Tensor, weight: Tensor, eps: float, out: Tensor, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        d_x, memory = allocate(x.shape)
-        chunks = split_rows(CHUNK_ELEMENTS, memory, x.asnumpy(), gradient.asnumpy())
-        with ignoring_overflow():
-            d_weight = [differentiate_norm_into(into, a, d, weight.asnumpy(), eps) for into, a, d in chunks]
-        return d_x, ops.stack(d_weight).sum(0), None
 
 
 def differentiate_norm(x: Tensor, gradient: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:

@@ -14,10 +14,10 @@ from ..decoder import DecoderLayer, GatedAttention
 from ..decoding import host
 from ..decoding.cache import Cache, Forms
 from ..delta_net import L2_EPS, Features, GatedDeltaNet
-from ..host_forms import HostMoveRows
 from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
 from ..linear import Linear, LoRA, Shared
 from ..rope_tables import compute_frequencies
+from .host_routing import HostMoveRows
 from .plain import PlainBackend
 
 if TYPE_CHECKING:
