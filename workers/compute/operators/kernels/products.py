@@ -83,11 +83,12 @@ class Linear(Operation):
         d_x, memory = allocate(shape, like) if self.wanted[0] else (None, None)
         if memory is not None and self._rows:
             memory[self._rows.unneeded] = 0
+        needed = self._rows.backward if self._rows else None
         results = [d_x]
         for index, (each, d_y) in enumerate(zip(self._projections, map(read, gradients), strict=True)):
             wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
             if memory is not None:
-                kernels.matmul(d_y, read(each.weight), memory, adds=index > 0, rows=self._rows and self._rows.backward)
+                kernels.matmul(d_y, read(each.weight), memory, adds=index > 0, rows=needed)
             d_weight = self.multiply_rows(d_y, read(x), like) if wanted.weight else None
             d_bias = self._add_rows(d_y) if wanted.bias else None
             adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
