@@ -16,6 +16,7 @@ import psutil
 
 from api.finetune.report import MAX_RECORDS, Message, Refusal, Report
 from service.settings import ROOT
+from workers.common.collector import freeze_imports
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
@@ -116,8 +117,9 @@ def _kill_tree(root: psutil.Process) -> None:
 
 def main() -> None:
     """Read a job from standard input, and write its report or refusal as JSON."""
-    from api.finetune.preflight import run_preflight
-    from api.finetune.source_checks import SourceAccess
+    with freeze_imports():
+        from api.finetune.preflight import run_preflight
+        from api.finetune.source_checks import SourceAccess
 
     body = json.load(sys.stdin)
     spec = JobFields.model_validate(body["spec"])
