@@ -9,7 +9,7 @@ import pytest
 from service.settings import ROOT
 from tests.arm.measure import STEPS
 from tests.kernel_cases import DIGESTS
-from tests.numerics.kernel_jobs import HASHES
+from tests.numerics.kernel_jobs import HASHES, pause_job
 from workers.common.wire.findings import END, parse_findings
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(7200)]
@@ -70,3 +70,10 @@ def test_the_cpu_kernels_have_the_results_of_x86():
 def test_jobs_on_the_cpu_kernels_have_the_hashes_of_x86(tmp_path):
     output = subprocess.check_output([PYTHON, "-m", "tests.numerics.kernel_jobs", tmp_path], cwd=ROOT, text=True)
     assert json.loads(output.splitlines()[-1]) == HASHES
+
+
+def test_a_job_on_the_cpu_kernels_moves_from_x86(tmp_path):
+    pause_job("full", tmp_path / "full")
+    command = PYTHON, "-m", "tests.numerics.kernel_jobs", tmp_path, "full"
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert json.loads(output.splitlines()[-1]) == {"full": HASHES["full"]}

@@ -1,4 +1,7 @@
-"""Small jobs on the CPU kernels, and their hashes on every CPU. `kernel_jobs FOLDER` trains them and prints these."""
+"""Small jobs on the CPU kernels, and their hashes on every CPU.
+
+`kernel_jobs FOLDER` trains them and prints their hashes. `kernel_jobs FOLDER NAME` resumes one instead.
+"""
 
 import json
 import sys
@@ -8,7 +11,7 @@ import numpy as np
 
 from tests.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
-from workers.local import run_local
+from workers.local import LocalRun, run_local
 from workers.recipes.finetune import FOLDER as RECIPE
 
 FIXTURES = Path(__file__).with_name("finetune")
@@ -52,6 +55,27 @@ def train_job(name, folder, ranks=1, code=RECIPE, **spec):
     return run_local(read_spec(code) | describe_job(name, folder) | spec, code, ranks, folder, servers=SERVERS)
 
 
+def pause_job(name, folder):
+    """Train a job, and keep the checkpoint of its second step for `resume_job`."""
+    train_job(name, folder, checkpoint={"keep_every": 2})
+
+
+def resume_job(name, folder, ranks=1, **spec):
+    """Train the last steps again, and return the hash."""
+    run = LocalRun(read_spec(RECIPE) | describe_job(name, folder) | spec, RECIPE, ranks, folder, SERVERS)
+    run.below = 2
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        run.wait_all(("finished",), 1)
+    finally:
+        run.end()
+    assert {record.step for record in run.ranks[0].records if record.name == "loss"} == {3, 4}
+    return run.ranks[0].report.result.weights_sha256
+
+
 if __name__ == "__main__":
-    runs = {name: train_job(name, Path(sys.argv[1], name), conformance="off") for name in HASHES}
-    sys.stdout.write(json.dumps({name: run.result.weights_sha256 for name, run in runs.items()}))
+    root = Path(sys.argv[1])
+    hashes = {name: resume_job(name, root / name) for name in sys.argv[2:]}
+    hashes = hashes or {name: train_job(name, root / name).result.weights_sha256 for name in HASHES}
+    sys.stdout.write(json.dumps(hashes))

@@ -11,10 +11,10 @@ from tests.numerics.finetune import grpo_gradients as gradients
 from tests.numerics.finetune import rollouts
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
 from tests.numerics.forked import run_module
-from tests.numerics.kernel_jobs import HASHES, STEPS, WIDE, describe_job, train_job
+from tests.numerics.kernel_jobs import HASHES, WIDE, describe_job, pause_job, resume_job, train_job
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.rollout_runs import LAYOUTS, MAX_MISMATCH, run_undisturbed
-from tests.numerics.runs import resume_training, train
+from tests.numerics.runs import train
 from tests.sampling import draw_seeds, session_seed
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE
@@ -107,13 +107,8 @@ def test_chunks_of_logits_and_the_contents_of_new_memory_change_no_result(tmp_pa
 
 
 def test_a_job_resumes_on_the_slowest_target_and_on_more_ranks(tmp_path):
-    spec = describe_job("full", tmp_path) | {"checkpoint": {"keep_every": 2}}
-    train(RECIPE, 1, tmp_path, **spec)
-    [first, *_] = resume_training(
-        RECIPE, 3, tmp_path, 2, **spec, environment={KERNEL_TARGET_VARIABLE: list_targets()[-1]}
-    )
-    assert 0 < first.result.steps == STEPS
-    assert first.result.weights_sha256 == HASHES["full"]
+    pause_job("full", tmp_path)
+    assert resume_job("full", tmp_path, 3, environment={KERNEL_TARGET_VARIABLE: list_targets()[-1]}) == HASHES["full"]
 
 
 @pytest.mark.sample(1)

@@ -24,6 +24,8 @@ Value = Any
 """A tensor in training, and a NumPy array in decoding."""
 Gradients = Sequence[Tensor | None]
 MAX_VIEWS = 1 << 13
+MAX_UNALIGNED_ELEMENTS = 1 << 14
+"""Aligning a smaller array, as in decoding, takes longer than it saves."""
 MAX_HEAP_ELEMENTS = 1 << 18
 """A tensor from MindSpore's pool takes 50 µs. Smaller ones come from it only in the trace, which measures the pool."""
 
@@ -50,10 +52,11 @@ def _view_memory(address: int, shape: Shape, dtype: Any) -> Array:
 def allocate(shape: Shape, like: Value) -> tuple[Value, Array]:
     """Return a float32 tensor or array with undefined values, and its memory."""
     is_tensor = isinstance(like, Tensor)
-    if is_tensor and (math.prod(shape) > MAX_HEAP_ELEMENTS or TILE_SAMPLER.is_sampling):
+    count = math.prod(shape)
+    if is_tensor and (count > MAX_HEAP_ELEMENTS or TILE_SAMPLER.is_sampling):
         tensor = allocate_tensor(shape, float32)
         return tensor, read(tensor)
-    array = allocate_aligned(*shape)
+    array = allocate_aligned(*shape) if count > MAX_UNALIGNED_ELEMENTS else np.empty(shape, np.float32)
     return wrap_array(array) if is_tensor else array, array
 
 
