@@ -117,8 +117,9 @@ def test_a_job_resumes_on_the_slowest_target_and_on_more_ranks(tmp_path):
 )
 def test_micro_batches_that_would_affect_each_other_keep_their_own_passes(tmp_path, params):
     spec = describe_job("LoRA", tmp_path, **params) | {"shards": 2}
-    hashes = {train(RECIPE, ranks, tmp_path / str(ranks), **spec).result.weights_sha256 for ranks in (1, 2)}
-    assert len(hashes) == 1
+    one, two = (train(RECIPE, ranks, tmp_path / str(ranks), **spec) for ranks in (1, 2))
+    assert list_values(one, "gradient_norm") == list_values(two, "gradient_norm"), "Adam hides most last bits"
+    assert one.result.weights_sha256 == two.result.weights_sha256
 
 
 def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path):

@@ -29,14 +29,14 @@ def test_threads_change_no_result(name, monkeypatch):
     assert kernels._pool._threads
 
 
-@pytest.mark.parametrize("window", [None, 30])
+@pytest.mark.parametrize("window", [None, 550])
 def test_a_decoded_token_has_the_attention_output_of_training(window):
     kernels = Kernels(load_library())
     queries, keys, values = draw(np.random.default_rng(0), 3, 700, 24)
     kernels.attend(
         Attention(np.array([[0, 700, 0, 700]]), 12, 1.0, window), (queries, keys, values), whole := empty(700, 24)
     )
-    for token in 0, 95, 96, 575, 604, 605, 699:
+    for token in 0, 95, 96, 575, 604, 671, 699:
         attention = Attention(np.array([[0, 1, 0, token + 1]]), 12, 1.0, window)
         kernels.attend(attention, (queries[token : token + 1], keys, values), single := empty(1, 24))
         assert single.tobytes() == whole[token].tobytes(), token
