@@ -38,7 +38,7 @@ from workers.data.rollouts import create_rollouts
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
 from workers.kernels.bindings import Kernels
-from workers.kernels.library import load_library, select_target
+from workers.kernels.library import list_targets, load_library
 from workers.numerics.numeric_class import CPU_KERNELS
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
@@ -93,7 +93,7 @@ def select_kernels(work: Work, operators: OperatorSelector, version: int) -> Any
     stop_pool_spinning()  # no graph will run
     operators.cpu_kernels = KernelOperators(Kernels(load_library(), work.threads))
     operators.numeric_class[CPU_KERNELS] = str(version)
-    if select_target() == SLOW_TARGET:
+    if list_targets() == [SLOW_TARGET]:
         operators.notes.append(Reason.of("kernels_without_fma"))
     return operators.cpu_kernels
 
