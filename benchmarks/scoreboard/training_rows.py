@@ -9,7 +9,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="finetune",
         goal=Ratio(0.8),
-        limit=Ratio(2.75),
+        limit=Ratio(1.1),
     ),
     Row(
         name="finetune-memory",
@@ -25,7 +25,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="steps",
         goal=Ratio(1),
-        limit=Ratio(3.4),
+        limit=Ratio(1.25),
     ),
     Row(
         name="full-step",
@@ -33,7 +33,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="steps",
         goal=Ratio(1),
-        limit=Ratio(2),
+        limit=Ratio(1.35),
     ),
     Row(
         name="startup",
@@ -41,7 +41,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="startup",
         goal=Ratio(1.3),
-        limit=Ratio(2.1),
+        limit=Ratio(2),
     ),
     Row(
         name="experts-lora",
@@ -49,7 +49,7 @@ TRAINING_ROWS = (
         unit="s",
         measurement="families",
         goal=Ratio(1.1),
-        limit=Ratio(1.9),
+        limit=Ratio(1.35),
     ),
     Row(
         name="experts-full",
@@ -57,10 +57,10 @@ TRAINING_ROWS = (
         unit="s",
         measurement="families",
         goal=Ratio(1.2),
-        limit=Ratio(1.7),
+        limit=Ratio(1.35),
     ),
     Row(
-        name="qwen3.5", title="Qwen3.5, LoRA step", unit="s", measurement="families", goal=Ratio(1.1), limit=Ratio(1.95)
+        name="qwen3.5", title="Qwen3.5, LoRA step", unit="s", measurement="families", goal=Ratio(1.1), limit=Ratio(1.35)
     ),
     Row(
         name="long-context",
@@ -68,9 +68,9 @@ TRAINING_ROWS = (
         unit="s",
         measurement="long_context",
         goal=Ratio(0.9),
-        limit=Ratio(1.6),
+        limit=Ratio(1.25),
     ),
-    Row(name="grpo", title="GRPO step", unit="s", measurement="grpo", goal=Ratio(0.6), limit=Ratio(1.15)),
+    Row(name="grpo", title="GRPO step", unit="s", measurement="grpo", goal=Ratio(0.6), limit=Ratio(0.9)),
     Row(
         name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.5)
     ),
