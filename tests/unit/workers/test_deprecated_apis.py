@@ -109,7 +109,7 @@ def find_uses(source, names):
     used = {qualify(node) for node in nodes} | {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     for node in nodes:
         if isinstance(node, ast.Attribute) and not qualify(node) and node.attr not in NOT_TENSORS:
-            is_own_field = getattr(node.value, "id", "") in ("self", "config")  # such as top_k
+            is_own_field = ast.unparse(node.value) in ("self", "config", "config.experts")  # such as top_k
             used.add("" if is_own_field else f"mindspore.Tensor.{node.attr}")
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "astype" and any(map(qualify, node.args)):
             used.add("mindspore.Tensor.astype")
