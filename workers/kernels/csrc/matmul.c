@@ -8,8 +8,8 @@
 
 #if defined(__AVX512F__)
 #define WIDTH 16
-#define TILE_ROWS 12
-#define TILE_VECTORS 2
+#define TILE_ROWS 8
+#define TILE_VECTORS 3
 #define BLOCK_ROWS 264
 #define LOW_HALVES 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23
 #define HIGH_HALVES 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31
@@ -30,6 +30,9 @@
 #endif
 #define TILE_COLUMNS (TILE_VECTORS * WIDTH)
 #define LINE 64
+/* The terms between two prefetches. */
+#define GROUP 4
+#define ROLLED _Pragma("clang loop unroll(disable)")
 /* The floats between the packed rows of a. The addition spreads them over the cache's sets. */
 #define PITCH (CHAIN + LINE / 4)
 /* A smaller b is probably in the cache. */
@@ -42,7 +45,7 @@ typedef uint16_t Halves __attribute__((ext_vector_type(WIDTH)));
 struct Scratch {
     float block[(BLOCK_ROWS + WIDTH) * PITCH];
     float panel[CHAIN * TILE_COLUMNS];
-    float edge[TILE_ROWS * WIDTH];
+    float edge[TILE_ROWS * TILE_COLUMNS];
     long row_offsets[BLOCK_ROWS];
     long lines[CHAIN * (TILE_COLUMNS * 4 / LINE + 1)];
 };
@@ -149,9 +152,13 @@ INLINE void pack(float *out, long pitch, Matrix x, long rows, long columns) {
     if (x.type == FLOAT16) pack_type(out, pitch, x, rows, columns, FLOAT16);
 }
 
-INLINE void add_term(Floats sums[][TILE_VECTORS], int rows, int vectors, const float *a, const float *b) {
-    UNROLL for (int i = 0; i < rows; i++)
-        UNROLL for (int j = 0; j < vectors; j++) sums[i][j] = FMA((Floats)a[i * PITCH], load(b + j * WIDTH), sums[i][j]);
+INLINE void add_terms(Floats sums[][TILE_VECTORS], int rows, int vectors, const float **a, const float **b, int count) {
+    UNROLL for (int k = 0; k < count; k++)
+        UNROLL for (int i = 0; i < rows; i++)
+            UNROLL for (int j = 0; j < vectors; j++)
+                sums[i][j] = FMA((Floats)(*a)[i * PITCH + k], load(*b + k * TILE_COLUMNS + j * WIDTH), sums[i][j]);
+    *a += count;
+    *b += count * TILE_COLUMNS;
 }
 
 typedef struct {
@@ -163,22 +170,26 @@ typedef struct {
     Prefetch next;
 } Tile;
 
-/* Compute one chain of each element of a tile. `rows` and `vectors` are constants, so the sums stay in registers. */
+/* Compute one chain of each element of a tile. `rows` and `vectors` are constants, so the sums stay in registers.
+ * The prefetches are spread out, because a burst would stall the loads. */
 INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
-    Floats sums[TILE_ROWS][TILE_VECTORS];
-    UNROLL for (int i = 0; i < rows; i++)
-        UNROLL for (int j = 0; j < vectors; j++) {
-            sums[i][j] = 0;
-            __builtin_prefetch(tile->c + tile->row_offsets[i] + j * WIDTH, 1, 2);
-        }
-    const float *a = tile->a, *b = tile->b, *end = a + tile->depth;
-    for (Prefetch next = tile->next; end - a >= 4; a += 4, b += 4 * TILE_COLUMNS) {
-        if (next.offset < next.end) __builtin_prefetch(next.base + *next.offset++, 0, 2);
-        UNROLL for (int k = 0; k < 4; k++) add_term(sums, rows, vectors, a + k, b + k * TILE_COLUMNS);
-    }
-    for (; a < end; a++, b += TILE_COLUMNS) add_term(sums, rows, vectors, a, b);
+    Floats sums[TILE_ROWS][TILE_VECTORS] = {0};
+    const float *a = tile->a, *b = tile->b;
     float *c = tile->c;
     const long *offsets = tile->row_offsets;
+    const float *end = a + tile->depth, *last = end - tile->depth % GROUP;
+    ROLLED for (long i = 0; i < MIN(rows, tile->depth / GROUP); i++) {
+        UNROLL for (int j = 0; j < vectors * WIDTH; j += LINE / 4) __builtin_prefetch(c + offsets[i] + j, 1, 2);
+        add_terms(sums, rows, vectors, &a, &b, GROUP);
+    }
+    Prefetch next = tile->next;
+    next.end = next.offset + MIN(next.end - next.offset, (last - a) / GROUP);
+    ROLLED for (; next.offset < next.end; next.offset++) {
+        __builtin_prefetch(next.base + *next.offset, 0, 2);
+        add_terms(sums, rows, vectors, &a, &b, GROUP);
+    }
+    ROLLED while (a < last) add_terms(sums, rows, vectors, &a, &b, GROUP);
+    ROLLED while (a < end) add_terms(sums, rows, vectors, &a, &b, 1);
     if (tile->adds) {
         UNROLL for (int i = 0; i < rows; i++)
             UNROLL for (int j = 0; j < vectors; j++) sums[i][j] += load(c + offsets[i] + j * WIDTH);
@@ -187,32 +198,29 @@ INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
         UNROLL for (int j = 0; j < vectors; j++) store(c + offsets[i] + j * WIDTH, sums[i][j]);
 }
 
-/* Compute a tile of TILE_VECTORS vectors if it `is_wide`, and otherwise of one. */
-static __attribute__((noinline)) void dispatch_tile(const Tile *tile, long rows, int is_wide) {
-#define CASE(n)                                                             \
-    if (n <= TILE_ROWS && rows == n) {                                      \
-        if (is_wide) compute_tile(tile, MIN(n, TILE_ROWS), TILE_VECTORS);   \
-        else compute_tile(tile, MIN(n, TILE_ROWS), 1);                      \
-        return;                                                             \
-    }
-    CASE(12) CASE(11) CASE(10) CASE(9) CASE(8) CASE(7) CASE(6) CASE(5) CASE(4) CASE(3) CASE(2) CASE(1)
+static __attribute__((noinline)) void dispatch_tile(const Tile *tile, long rows, long vectors) {
+#define CASE(m, n) \
+    if (m <= TILE_ROWS && n <= TILE_VECTORS && rows == m && vectors == n) \
+        return compute_tile(tile, MIN(m, TILE_ROWS), MIN(n, TILE_VECTORS));
+#define CASES(n) CASE(8, n) CASE(7, n) CASE(6, n) CASE(5, n) CASE(4, n) CASE(3, n) CASE(2, n) CASE(1, n)
+    CASES(4) CASES(3) CASES(2) CASES(1)
 }
 
-/* Compute a tile of fewer than TILE_COLUMNS columns. The last, partial vector goes through `edge`. */
-static void compute_narrow_tile(Tile tile, long rows, long columns, float *edge) {
-    for (; columns >= WIDTH; columns -= WIDTH, tile.b += WIDTH, tile.c += WIDTH) dispatch_tile(&tile, rows, 0);
-    if (!columns) return;
+/* Compute a tile whose last vector is partial. It goes through `edge`. */
+static void compute_edge_tile(const Tile *tile, long rows, long columns, float *edge) {
     long offsets[TILE_ROWS];
-    Tile padded = tile;
+    Tile padded = *tile;
     padded.c = edge;
     padded.row_offsets = offsets;
     for (long i = 0; i < rows; i++) {
-        offsets[i] = i * WIDTH;
-        if (tile.adds) store(edge + offsets[i], gather_widened((char *)(tile.c + tile.row_offsets[i]), 4, columns, FLOAT32));
+        offsets[i] = i * TILE_COLUMNS;
+        if (!tile->adds) continue;
+        store(edge + offsets[i] + columns / WIDTH * WIDTH, 0);
+        for (long j = 0; j < columns; j++) edge[offsets[i] + j] = tile->c[tile->row_offsets[i] + j];
     }
-    dispatch_tile(&padded, rows, 0);
+    dispatch_tile(&padded, rows, columns / WIDTH + 1);
     for (long i = 0; i < rows; i++)
-        for (long j = 0; j < columns; j++) tile.c[tile.row_offsets[i] + j] = edge[offsets[i] + j];
+        for (long j = 0; j < columns; j++) tile->c[tile->row_offsets[i] + j] = edge[offsets[i] + j];
 }
 
 /* Write the offset of each cache line of a panel of b, and return their number. */
@@ -231,21 +239,25 @@ static long list_lines(long *offsets, Matrix b, long depth) {
 static void multiply_block(Scratch *scratch, long rows, long n, Matrix b, Tile first, int prefetches) {
     const long lines = prefetches ? list_lines(scratch->lines, b, first.depth) : 0;
     const long tiles = (rows + TILE_ROWS - 1) / TILE_ROWS;
+    /* The rows are divided evenly, because a short tile could not hide the latency of its additions. */
+    const long height = rows / tiles, taller = rows % tiles;
     const long share = (lines + tiles - 1) / tiles;
-    for (long left = 0; left < n; left += TILE_COLUMNS) {
-        long columns = MIN(TILE_COLUMNS, n - left);
+    for (long left = 0, columns; left < n; left += columns) {
+        columns = MIN(TILE_COLUMNS, n - left);
+        const int leaves_one_vector = n - left > TILE_COLUMNS && n - left <= TILE_COLUMNS + WIDTH;
+        if (leaves_one_vector && TILE_VECTORS > 2) columns -= WIDTH; /* a tile of one vector waits for its loads */
         pack(scratch->panel, TILE_COLUMNS, move_to(b, 0, left), first.depth, columns);
         Tile tile = first;
         tile.next.base = (left + columns < n ? move_to(b, 0, left + columns) : move_to(b, first.depth, 0)).data;
         for (long i = 0, top = 0; i < tiles; i++) {
-            long count = rows * (i + 1) / tiles - top; /* a short tile could not hide the latency of its additions */
+            long count = height + (i < taller);
             tile.a = scratch->block + top * PITCH;
             tile.c = first.c + left;
             tile.row_offsets = scratch->row_offsets + top;
             tile.next.offset = scratch->lines + MIN(i * share, lines);
             tile.next.end = scratch->lines + MIN((i + 1) * share, lines);
-            if (columns == TILE_COLUMNS) dispatch_tile(&tile, count, 1);
-            else compute_narrow_tile(tile, count, columns, scratch->edge);
+            if (columns % WIDTH) compute_edge_tile(&tile, count, columns, scratch->edge);
+            else dispatch_tile(&tile, count, columns / WIDTH);
             top += count;
         }
     }
