@@ -607,6 +607,10 @@ class Context:
         """State that the recipe uses only the CPU kernels, and operators whose results IEEE 754 defines."""
         self._hooks.is_cpu_independent = True
 
+    def _allow_token_selection(self, list_tokens: Callable[..., Sequence[Any]]) -> None:
+        """State that the network is causal, and that only its labeled tokens affect the loss and the metrics."""
+        self._hooks.list_tokens = list_tokens
+
     def _allow_joint_passes(self, padding: Sequence[int], max_tokens: int) -> None:
         """Let micro-batches share a pass. `padding` has a value for each column of shape (samples, length)."""
         self._hooks.joint_padding = padding

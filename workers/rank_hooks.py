@@ -62,6 +62,8 @@ class RankHooks:
     """The choices of kernels during `build`, on which all ranks must agree."""
     is_cpu_independent: bool = False
     """Whether all of the program's arithmetic is bitwise identical on every CPU, for any number of threads."""
+    list_tokens: Callable[..., Sequence[Any]] | None = None
+    """Set if passes may skip or share tokens. See ListTokens in workers/numerics/joining.py."""
     joint_padding: Sequence[int] = ()
     """If micro-batches may share a pass, the value that pads each column. See workers/numerics/joining.py."""
     max_joint_tokens: int = 0

@@ -10,6 +10,7 @@ from safetensors.numpy import load_file
 from tests.numerics.finetune import grpo_gradients as gradients
 from tests.numerics.finetune import rollouts
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
+from tests.numerics.finetune.preferences import list_pairs
 from tests.numerics.forked import run_module
 from tests.numerics.kernel_jobs import HASHES, WIDE, describe_job, pause_job, resume_job, train_job
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
@@ -34,13 +35,33 @@ passes.running_jointly = log_and_join
 """
 SMALL_CHUNKS_OF_UNDEFINED_MEMORY = """
 import numpy as np
-from workers.compute.operators.kernels import head, layers, products, tape
+from workers.compute.operators.kernels import fusion, head, layers, products, tape
 head.MAX_LOGITS = head.MIN_CHUNK_TOKENS = 7
+fusion.MAX_FUSED_ELEMENTS = 0
 def allocate(shape, like, allocate=tape.allocate, rng=np.random.default_rng()):
     value, memory = allocate(shape, like)
     memory[...] = rng.random()
     return value, memory
 head.allocate = layers.allocate = products.allocate = tape.allocate = allocate
+"""
+LOG_SHORTCUTS = """
+import numpy as np
+from workers.compute.engine import accumulation
+from workers.compute.operators.kernels import fusion, products
+def watch(owner, name, describe):
+    def call(*arguments, original=getattr(owner, name)):
+        result = original(*arguments)
+        with open({path!r}, "a") as file:
+            file.write(describe(*arguments) + " ")
+        return result
+    setattr(owner, name, call)
+watch(fusion.Fusion, "backward", lambda *_: "fused")
+watch(accumulation, "_copy_to", lambda _, tops, value: "in-place" * np.shares_memory(tops[0], value))
+watch(products.RowSelection, "__init__", lambda rows, _: "shared " * bool(rows.copies) + "skipped" * bool(rows.unneeded))
+"""
+SELECT_ALL_TOKENS = """
+from workers.program import Context
+Context._allow_token_selection = lambda *_: None
 """
 HIDE_KERNELS = """
 import sys
@@ -94,16 +115,41 @@ def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_ha
     log.unlink()
     other = {"environment": {KERNEL_TARGET_VARIABLE: list_targets()[:2][-1]}, "threads": 3, "layout": {"stages": 2}}
     separate = train_job(name, tmp_path / "separate", 2, code, **other)
-    assert not log.exists()
+    assert set(log.read_text().split()) == {"1"}
     assert (separate.result.weights_sha256, separate.result.ledger) == (HASHES[name], joint.result.ledger)
     assert list_values(separate, "loss") == list_values(joint, "loss")
     assert separate.reports[0].probe == joint.reports[0].probe
 
 
 @pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])
-def test_chunks_of_logits_and_the_contents_of_new_memory_change_no_result(tmp_path, name):
+def test_chunks_of_logits_unfused_layers_and_the_contents_of_new_memory_change_no_result(tmp_path, name):
     code = extend_recipe(tmp_path, SMALL_CHUNKS_OF_UNDEFINED_MEMORY)
     assert train_job(name, tmp_path, code=code).result.weights_sha256 == HASHES[name]
+
+
+def test_joint_passes_take_every_shortcut(tmp_path):
+    code = extend_recipe(tmp_path, LOG_SHORTCUTS.format(path=str(log := tmp_path / "log")))
+    train_job("LoRA", tmp_path, code=code, steps=1)
+    assert set(log.read_text().split()) == {"fused", "in-place", "shared", "skipped"}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("model", ["qwen3", "qwen3_5_text"])
+@pytest.mark.parametrize("objective", ["dpo", "grpo"])
+def test_skipping_padding_and_repeated_prompts_changes_no_result(tmp_path, objective, model):
+    params = {"kernels": 1, "lora": 3, "lora_targets": "all-linear"} if model == "qwen3_5_text" else {"kernels": 1}
+    spec = rollouts.describe_job(tmp_path, model, params | {"kl_beta": 0.1}, steps=2)
+    if objective == "dpo":
+        (data := tmp_path / "pairs.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in list_pairs()))
+        params |= {"objective": "dpo", "model": spec["params"]["model"], "data": str(data), "validation": 0}
+        spec |= {"params": params, "shards": 2, "shard_batch": 2, "eval_on_start": False}
+    variants = {"some": LOG_SHORTCUTS.format(path=str(log := tmp_path / "log")), "all": SELECT_ALL_TOKENS}
+    some, every = (
+        train(extend_recipe(tmp_path / name, code), 1, tmp_path / name, **spec) for name, code in variants.items()
+    )
+    assert {"shared", "skipped"} <= set(log.read_text().split())
+    assert list_values(some, "gradient_norm") == list_values(every, "gradient_norm")
+    assert some.result.weights_sha256 == every.result.weights_sha256
 
 
 def test_a_job_resumes_on_the_slowest_target_and_on_more_ranks(tmp_path):

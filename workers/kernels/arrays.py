@@ -1,6 +1,7 @@
 """Validation of the arrays that C code gets. It trusts each pointer, so a wrong shape would corrupt memory."""
 
 import math
+from ctypes import addressof, c_char
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,8 @@ def require(is_valid: object, expectation: str, *arrays: Array) -> None:
 
 def get_address(array: Array) -> int:
     """Return the address of the first element."""
+    if array.dtype is FLOAT32 and array.flags.carray and array.size:  # `ctypes.data` takes three times as long
+        return addressof(c_char.from_buffer(array))
     return array.ctypes.data
 
 

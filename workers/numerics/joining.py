@@ -2,10 +2,11 @@
 
 Each pass reads all weights once, which takes as long as computing dozens of tokens. The CPU kernels compute each token
 independently of the others, and add the gradients of the joined micro-batches in the order of reduction.py. A rank can
-therefore join any subtree of the summation tree, and other ranks need not know.
+therefore join any subtree of the summation tree, and other ranks need not know. Even a pass of one micro-batch skips
+the tokens that no label depends on, and computes a beginning that its samples share only once.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -19,6 +20,10 @@ MAX_JOINED = 8
 """The micro-batches that are loaded together."""
 PASS_TOKENS = 48
 """The fixed cost of a pass, in tokens of padding."""
+ListTokens = Callable[..., Sequence[Array]]
+"""Given the columns, returns the ids, the positions and whether each token has a label, as (sequences, length)."""
+Claim = Callable[[str], Array | None]
+"""Given a weight's name, returns the memory that will hold its gradient, at most once and only if that is free."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -30,6 +35,7 @@ class JointPass:
     """For each row, whether a label of its sample is at or after it. Other rows affect neither loss nor gradients."""
     sources: Array
     """For each row, the first one with the same values in the forward pass, as in a shared system prompt."""
+    claim_gradient: Claim
     totals: list[list[float]] = field(default_factory=list)
     """Each micro-batch's part of the loss, and then of its weight. The operator that sums them appends these."""
 
@@ -37,14 +43,21 @@ class JointPass:
 PRESENT: ContextVar[JointPass | None] = ContextVar("joint pass", default=None)
 
 
+def find_sources(ids: Array, positions: Array, is_needed: Array) -> Array:
+    """Return `JointPass.sources`. A sample shares its beginning with the sample before it, if that needs those rows."""
+    sources = np.arange(ids.size).reshape(ids.shape)
+    is_equal = (ids[1:] == ids[:-1]) & (positions[1:] == positions[:-1]) & is_needed[:-1]
+    for sample, length in enumerate(np.logical_and.accumulate(is_equal, 1).sum(1), 1):
+        sources[sample, :length] = sources[sample - 1, :length]
+    return sources.ravel()
+
+
 @contextmanager
-def running_jointly(count: int, columns: Sequence[Array], padding: Sequence[int]) -> Iterator[JointPass]:
-    """Set PRESENT for a pass of a causal model, whose last column has the labels."""
-    *inputs, labels = columns
-    is_needed = np.logical_or.accumulate(labels[:, ::-1] != padding[-1], 1)[:, ::-1]
-    is_repeated = np.logical_and.accumulate(np.all([each == each[0] for each in inputs], 0), 1) & is_needed[0]
-    rows = np.arange(labels.size).reshape(labels.shape)
-    joint = JointPass(count, is_needed.ravel(), np.where(is_repeated, rows[0], rows).ravel())
+def running_jointly(count: int, tokens: Sequence[Array], claim: Claim = lambda name: None) -> Iterator[JointPass]:
+    """Set PRESENT for a pass of a causal model. See ListTokens for `tokens`."""
+    ids, positions, has_label = tokens
+    is_needed = np.logical_or.accumulate(has_label[:, ::-1], 1)[:, ::-1]
+    joint = JointPass(count, is_needed.ravel(), find_sources(ids, positions, is_needed), claim)
     token = PRESENT.set(joint)
     try:
         yield joint

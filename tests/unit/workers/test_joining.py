@@ -22,6 +22,12 @@ def test_passes_are_subtrees_that_fit_and_save_time(shapes, expected):
     assert list(joining.choose_passes(8, shapes, 300)) == expected
 
 
+def test_each_sample_shares_its_beginning_with_the_one_before():
+    ids = np.array([[1, 2, 3], [1, 4, 5], [1, 4, 6], [1, 4, 6]])
+    sources = joining.find_sources(ids, np.indices(ids.shape)[1], np.ones(ids.shape, bool))
+    assert sources.tolist() == [0, 1, 2, 0, 4, 5, 0, 4, 8, 0, 4, 8]
+
+
 def test_only_needed_beginnings_with_equal_ids_and_positions_share_rows():
     samples = [
         ([5, 6, 7, 8], [0, 1, 2, 3], [-1, -1, 8, -1]),
@@ -32,7 +38,7 @@ def test_only_needed_beginnings_with_equal_ids_and_positions_share_rows():
     padding = 1, 0, -1
     columns = joining.join_columns([[np.array([column]) for column in each] for each in samples], padding)
     assert columns[0].tolist() == [[5, 6, 7, 8], [5, 6, 7, 8], [5, 6, 7, 1], [4, 1, 1, 1]]
-    with joining.running_jointly(4, columns, padding) as joint:
+    with joining.running_jointly(4, [*columns[:2], columns[2] != -1]) as joint:
         assert joining.PRESENT.get() is joint
     assert joining.PRESENT.get() is None
     assert joint.sources.tolist() == [0, 1, 2, 3, 0, 1, 2, 7, 0, *range(9, 16)]

@@ -100,9 +100,7 @@ class GradientAccumulator:
     def push_piece(self, name: str, subtree: Subtree, begin: int, total: Array) -> None:
         """Accumulate the sum of a slot's next micro-batches, from element `begin` on. Pieces must come in order."""
         slot = self._pool.slots[name]
-        last = subtree[1] - 1
-        node = next(node for node in self._nodes if last < node[1])
-        merges = merges_after(node, last) - merges_after(subtree, last)
+        node, merges = self._locate(subtree)
         write = _add_down if merges else _copy_to
         end = begin + total.size
         write(slot.kind, [slot.cut(flat)[begin:end] for flat in self._select_buffers(name, merges)], total)
@@ -113,6 +111,18 @@ class GradientAccumulator:
             self.digests[name] ^= digest_array(slot.cut(self.sums[node]), f"{name} {node[0]}")
         if subtree[1] == self._nodes[-1][1]:
             self.on_ready(name)
+
+    def find_place(self, name: str, subtree: Subtree) -> Floats | None:
+        """Return the memory to which `push_piece` would copy a slot's next sum, or None if it would add that."""
+        slot = self._pool.slots[name]
+        _, merges = self._locate(subtree)
+        return None if merges else slot.view(self._select_buffers(name, 0)[0])
+
+    def _locate(self, subtree: Subtree) -> tuple[Subtree, int]:
+        """Return the node that contains a subtree, and the number of merges that the subtree's sum is due."""
+        last = subtree[1] - 1
+        node = next(node for node in self._nodes if last < node[1])
+        return node, merges_after(node, last) - merges_after(subtree, last)
 
     def _select_buffers(self, name: str, merges: int) -> list[Floats]:
         """Return the last `merges` buffers with a slot's partial sums, or without a merge its next free one."""

@@ -181,15 +181,18 @@ class PassRunner:
     ) -> tuple[MicroBatchRecord, ...]:
         """Give `sums` the gradients of the micro-batches [begin, end), and return the records of this rank's passes."""
         end = min(micro_batches[1], self.sampling.occupied(step))
-        is_observed = self.executor is not self._own_executor  # an observer records single micro-batches
         with self.serving_weights(sums, self.sampling.occupied(step)):
-            if self.max_joint_tokens and not is_observed:
+            if self.max_joint_tokens and not self._is_observed:  # an observer records single micro-batches
                 nodes = cover(self.sampling.occupied(step), micro_batches[0], end)
                 records = tuple(self._run_joint_passes(nodes, sums, load, poll))
             else:
                 records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
         self.end_exchanges()
         return records
+
+    @property
+    def _is_observed(self) -> bool:
+        return self.executor is not self._own_executor
 
     def _select_own(self, micro_batches: tuple[int, int]) -> range:
         """Return the micro-batches among [begin, end) that this rank computes."""
@@ -265,10 +268,12 @@ class PassRunner:
                 continue
             micro_batch = together[mesh.weight_rank]
             if is_forward:
-                in_flight[micro_batch, run] = self._forward(load(micro_batch, run), run, FORWARD)
+                in_flight[micro_batch, run] = self._forward_alone(load(micro_batch, run), run, FORWARD)
                 self.drop_metrics()  # the last stage reads the same samples
                 continue
-            batch = self._forward(load(micro_batch, run), run, 0.0) if is_last else in_flight.pop((micro_batch, run))
+            if is_last:
+                in_flight[micro_batch, run] = self._forward_alone(load(micro_batch, run), run, 0.0)
+            batch = in_flight.pop((micro_batch, run))
             result = self._backward(batch, run, 1.0 if is_last else 1 - FORWARD, together)
             if run == len(self._stages) - 1:
                 self.clock.micro_batch_count += 1
@@ -303,10 +308,15 @@ class PassRunner:
         def accumulate(slot: str, total: Value) -> None:
             self._time_accumulation(sums.push_piece, slot, node, 0, to_host(total).reshape(-1))
 
+        def claim(name: str) -> Array | None:
+            return sums.find_place(name, node) if unclaimed.pop(name, None) else None
+
+        assert self._hooks.list_tokens is not None, "joint passes select their tokens"
+        unclaimed = dict(self.model.slots)
         arrays = join_columns([each.arrays for each in batches], self._hooks.joint_padding)
         batch = replace(batches[0], samples=len(arrays[0]), arrays=arrays, accumulate=accumulate)
         self.last_batch = arrays
-        with running_jointly(len(batches), arrays, self._hooks.joint_padding) as joint:
+        with running_jointly(len(batches), self._hooks.list_tokens(*arrays), claim) as joint:
             self._backward(self._forward(batch, 0, 0.0), 0, len(batches), range(*node))
         losses, weights = joint.totals[:2]  # recomputation may add the same again
         return [BackwardResult(None, *each) for each in zip(losses, weights, strict=True)]
@@ -367,6 +377,12 @@ class PassRunner:
         began = time.perf_counter()
         call(*arguments)
         self.clock.sum += time.perf_counter() - began
+
+    def _forward_alone(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
+        """Run one micro-batch's forward pass. An observer compares all tokens, so none is skipped then."""
+        list_tokens = None if self._is_observed else self._hooks.list_tokens
+        with running_jointly(1, list_tokens(*batch.arrays)) if list_tokens else nullcontext():
+            return self._forward(batch, run, pace)
 
     def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
         stage = self._stages[run]

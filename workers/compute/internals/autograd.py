@@ -203,6 +203,11 @@ def is_autocasting() -> bool:
     return get_curr_amp_strategy() is not None
 
 
+def is_tracked(tensor: Tensor) -> bool:
+    """Return whether a tensor is on the tape."""
+    return bool(tensor._requires_grad)
+
+
 def track(tensor: Tensor, is_tracked: bool = True) -> Tensor:
     """Make a tensor a leaf of the tape, and return it. MindSpore 2.11 refuses that for integers and Booleans."""
     if tensor._requires_grad == is_tracked:

@@ -10,7 +10,7 @@ from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
 from .models.backend import Backend
 from .models.backends import select_backend
-from .models.backends.kernels import count_joint_tokens, is_cpu_independent
+from .models.backends.kernels import can_select_tokens, count_joint_tokens, is_cpu_independent
 from .models.config import PREDICTION_LAYERS, Config, select_prediction_weight
 from .models.family import Family
 from .models.flops import count_flops_per_token
@@ -77,8 +77,16 @@ def declare_invariances(ctx: "Context", config: Config, params: Params) -> None:
     """Tell Muster what cannot change the results of the CPU kernels."""
     if is_cpu_independent(config, params):
         ctx._declare_cpu_independent()
+    if can_select_tokens(config, params):
+        ctx._allow_token_selection(list_tokens)
     if tokens := count_joint_tokens(config, params):
         ctx._allow_joint_passes(PADDING, tokens)
+
+
+def list_tokens(ids: Any, positions: Any, targets: Any) -> list[Any]:
+    """Return a micro-batch's ids, positions and flags of labeled tokens, with one row for each sequence."""
+    labels = targets[:, 0] if targets.ndim > ids.ndim else targets  # see objectives/policy.py
+    return [column.reshape(-1, ids.shape[-1]) for column in (ids, positions, labels != PADDING[-1])]
 
 
 def fetch_base(ctx: "Context", params: Params) -> Any:

@@ -13,8 +13,7 @@ from workers.kernels.arrays import Array
 from workers.kernels.bindings import CHAIN, Kernels
 from workers.numerics.upcasting import upcast
 
-from .products import multiply
-from .tape import Gradients, Operation, Value, allocate, copy_to_tensor, read
+from .tape import Gradients, Operation, Value, allocate, allocate_temporary, copy_to_tensor, read
 
 MAX_LOGITS = 1 << 24
 """The logits that are held at a time."""
@@ -124,23 +123,24 @@ class Logits(Operation):
         table = read(self._table)
         states = read(hidden)[self._tokens]
         d_states = np.zeros_like(states)
-        d_table, memory = allocate(table.shape, hidden)
+        d_table, memory = self.allocate_gradient(self._table)
+        _owner, scratch = allocate_temporary((len(states), min(len(table), TILE_ROWS)))
         for tile in self._split_table(memory):
+            d_logits = scratch[:, : tile.stop - tile.start]
             if softmax is None:
-                weights = multiply(kernels, states, table[tile].T, None)[1]
-                kernels.repeat_softmax(weights, *self._statistics[1:])
-            else:
-                weights = read(softmax)[: len(states), tile]
-            d_logits = weights * by_logsumexp[:, None]
+                kernels.matmul(states, table[tile].T, d_logits)
+                kernels.repeat_softmax(d_logits, *self._statistics[1:])
+            weights = d_logits if softmax is None else read(softmax)[: len(states), tile]
+            np.multiply(weights, by_logsumexp[:, None], out=d_logits)
             inside = np.flatnonzero((tile.start <= self._rows) & (self._rows < tile.stop))
             d_logits[inside, self._rows[inside] - tile.start] += by_target[inside]
             kernels.matmul(d_logits, table[tile], d_states, adds=True)
-            self.add_micro_batches(len(hidden), partial(self._multiply_counted, d_logits, states), memory[tile])
+            self.add_products(len(hidden), partial(self._select_counted, d_logits, states), memory[tile])
         return d_table, d_states
 
-    def _multiply_counted(self, d_logits: Array, states: Array, tokens: slice, out: Array) -> None:
+    def _select_counted(self, d_logits: Array, states: Array, tokens: slice) -> tuple[Array, Array]:
         rows = slice(*np.searchsorted(self._tokens, (tokens.start, tokens.stop)))
-        self.kernels.matmul(d_logits[rows].T, states[rows], out)
+        return d_logits[rows], states[rows]
 
     def _count_chunk_tokens(self) -> int:
         """A trained table's logits may take as much memory as its Adam moments, which spares their recomputation."""

@@ -13,6 +13,7 @@ from workers.kernels.series import compute_cos_sin
 
 from . import products
 from .delta_net import Convolution, DeltaRule, SplitHeads
+from .fusion import fuse
 from .head import Logits, LogSumExp, Lookup, Total
 from .layers import Add, Gate, Heads, ResidualNorm, RMSNorm
 from .tape import Value, read
@@ -47,6 +48,10 @@ class KernelOperators:
         """Return x + branch(rms_norm(x))."""
         residual, normalized = ResidualNorm(self.kernels, weight, eps).apply(x, weight)
         return Add(self.kernels).apply(residual, branch(normalized))
+
+    def fuse(self, function: Callable[[Value], Value], x: Value) -> Value:
+        """Return function(x), which may only reshape its values or pass them to these operators. See fusion.py."""
+        return fuse(self.kernels, function, x)
 
     def gate(self, activation: str, gate: Value, up: Value) -> Value:
         """Return the activation of `gate`, times `up`."""

@@ -37,9 +37,21 @@ class RowSelection:
         is_first = joint.sources == np.arange(len(joint.sources))
         self.forward = Rows(joint.is_needed & is_first)
         self.backward = Rows(joint.is_needed)
-        self.unneeded = np.flatnonzero(~joint.is_needed)
-        self.copies = np.flatnonzero(joint.is_needed & ~is_first)
-        self.originals = joint.sources[self.copies]
+        self.unneeded = _list_runs(np.flatnonzero(~joint.is_needed))
+        copies = np.flatnonzero(joint.is_needed & ~is_first)
+        self.copies = _list_runs(copies, joint.sources[copies])
+
+    def clear_unneeded(self, x: Array) -> None:
+        """Give zeros to the rows that no projection computes."""
+        for (rows,) in self.unneeded:
+            x[rows] = 0
+
+
+def _list_runs(*indexes: Array) -> list[tuple[slice, ...]]:
+    """Divide equally long vectors of indexes into slices, which NumPy copies twice as fast."""
+    begins = np.flatnonzero((np.diff(indexes, prepend=-2) != 1).any(0)).tolist()
+    runs = pairwise([*begins, len(indexes[0])])
+    return [tuple(slice(int(each[begin]), int(each[end - 1]) + 1) for each in indexes) for begin, end in runs]
 
 
 _select_rows = lru_cache(1)(RowSelection)
@@ -82,14 +94,14 @@ class Linear(Operation):
         shape = len(read(like)), self._projections[0].weight.shape[1]
         d_x, memory = allocate(shape, like) if self.wanted[0] else (None, None)
         if memory is not None and self._rows:
-            memory[self._rows.unneeded] = 0
+            self._rows.clear_unneeded(memory)
         needed = self._rows.backward if self._rows else None
         results = [d_x]
         for index, (each, d_y) in enumerate(zip(self._projections, map(read, gradients), strict=True)):
             wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
             if memory is not None:
                 kernels.matmul(d_y, read(each.weight), memory, adds=index > 0, rows=needed)
-            d_weight = self.multiply_rows(d_y, read(x), like) if wanted.weight else None
+            d_weight = self.multiply_rows(d_y, read(x), each.weight) if wanted.weight else None
             d_bias = self._add_rows(d_y) if wanted.bias else None
             adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
             results += Projection(d_weight, d_bias, *adapter, scale=None)  # type: ignore[arg-type,misc]
@@ -100,14 +112,15 @@ class Linear(Operation):
             return multiply(self.kernels, x, weight, like)
         y, memory = allocate((len(x), weight.shape[1]), like)
         self.kernels.matmul(x, weight, memory, rows=rows.forward)
-        memory[rows.copies] = memory[rows.originals]
-        memory[rows.unneeded] = 0
+        for copies, originals in rows.copies:
+            memory[copies] = memory[originals]
+        rows.clear_unneeded(memory)
         return y, memory
 
     def _add_rows(self, x: Array) -> Tensor:
         ones = np.ones((len(x), 1), np.float32)
         total = np.empty((1, x.shape[1]), np.float32)
-        self.add_micro_batches(len(x), lambda rows, out: self.kernels.matmul(ones[rows].T, x[rows], out), total)
+        self.add_products(len(x), lambda rows: (ones[rows], x[rows]), total)
         return copy_to_tensor(total[0])
 
     def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:
@@ -129,8 +142,8 @@ class Linear(Operation):
         if projection.dropped is None and d_x is not None:
             self.kernels.matmul(d_reduced, a, d_x, adds=True)
         return (
-            self.multiply_rows(d_reduced, read(source), reduced) if wanted.a else None,
-            self.multiply_rows(d_y, read(reduced), reduced) if wanted.b else None,
+            self.multiply_rows(d_reduced, read(source), projection.a) if wanted.a else None,
+            self.multiply_rows(d_y, read(reduced), projection.b) if wanted.b else None,
             multiply(self.kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
         )
 

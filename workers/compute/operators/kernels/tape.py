@@ -3,7 +3,8 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from functools import cache, lru_cache
+from contextvars import ContextVar
+from functools import cache, lru_cache, partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,13 +17,16 @@ from workers.compute.device.arrays import allocate_tensor, to_numpy_type, wrap_a
 from workers.compute.internals import autograd
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.kernels.arrays import Array, Shape, allocate_aligned
-from workers.kernels.bindings import Kernels
+from workers.kernels.bindings import CHAIN, Kernels
 from workers.numerics import joining
 from workers.numerics.reduction import split
 
 Value = Any
 """A tensor in training, and a NumPy array in decoding."""
 Gradients = Sequence[Tensor | None]
+Write = Callable[[slice, Array], None]
+RECORDER: ContextVar[Callable[["Operation", Sequence[Value]], Value] | None] = ContextVar("recorder", default=None)
+"""Within a fused function, it applies the operations on arrays. See fusion.py."""
 MAX_VIEWS = 1 << 13
 MAX_UNALIGNED_ELEMENTS = 1 << 14
 """Aligning a smaller array, as in decoding, takes longer than it saves."""
@@ -60,6 +64,14 @@ def allocate(shape: Shape, like: Value) -> tuple[Value, Array]:
     return wrap_array(array) if is_tensor else array, array
 
 
+def allocate_temporary(shape: Shape) -> tuple[object, Array]:
+    """Return the owner of a float32 array, and the array. A large one from the heap would cause page faults."""
+    if math.prod(shape) <= MAX_HEAP_ELEMENTS:
+        return allocate(shape, None)
+    tensor = allocate_tensor(shape, float32)
+    return tensor, read(tensor)
+
+
 def copy_to_tensor(values: Array) -> Tensor:
     """Return a float32 tensor."""
     tensor = allocate_tensor(values.shape, float32)
@@ -87,31 +99,54 @@ class Operation(ABC):
 
     def apply(self, *inputs: Value) -> Value:
         """Return the output. Tensors are recorded on the tape."""
-        if not isinstance(inputs[0], Tensor):
-            return self.forward(*inputs)[0]
-        return _Recorded.apply(self, *inputs)
+        if isinstance(inputs[0], Tensor):
+            return _Recorded.apply(self, *inputs)
+        record = RECORDER.get()
+        return record(self, inputs) if record else self.forward(*inputs)[0]
 
-    def add_micro_batches(self, count: int, write: Callable[[slice, Array], None], out: Array) -> None:
-        """Write a weight's gradient. `write` computes it for one micro-batch, given its range of the `count` rows."""
+    def add_micro_batches(self, count: int, write: Write, out: Array, add: Write | None = None) -> None:
+        """Write a weight's gradient. `write` computes it for one micro-batch, given its range of the `count` rows.
+
+        `add` adds the same values instead, which saves a pass over memory.
+        """
         parts = self.joint.count if self.joint else 1
         size = count // parts
 
-        def add_subtree(begin: int, end: int, total: Array) -> None:
+        def write_subtree(begin: int, end: int, total: Array) -> None:
             if end - begin == 1:
                 write(slice(begin * size, end * size), total)
                 return
             middle = split(begin, end)
-            add_subtree(begin, middle, total)
-            add_subtree(middle, end, right := allocate_aligned(*total.shape))
+            write_subtree(begin, middle, total)
+            if add and end - middle == 1:
+                add(slice(middle * size, end * size), total)
+                return
+            _owner, right = allocate_temporary(total.shape)
+            write_subtree(middle, end, right)
             total += right
 
-        add_subtree(0, parts, out)
+        write_subtree(0, parts, out)
 
-    def multiply_rows(self, left: Array, right: Array, like: Tensor) -> Tensor:
+    def add_products(self, count: int, select: Callable[[slice], tuple[Array, Array]], out: Array) -> None:
+        """Write the sum of leftᵀ right, for the matrices that `select` returns for each micro-batch."""
+
+        def write(rows: slice, total: Array, *, adds: bool = False) -> None:
+            left, right = select(rows)
+            self.kernels.matmul(left.T, right, total, adds=adds)
+
+        is_one_chain = self.joint and count <= self.joint.count * CHAIN  # further chains would be added one by one
+        self.add_micro_batches(count, write, out, partial(write, adds=True) if is_one_chain else None)
+
+    def multiply_rows(self, left: Array, right: Array, weight: Tensor) -> Tensor:
         """Return leftᵀ right as a weight's gradient."""
-        total, memory = allocate((left.shape[1], right.shape[1]), like)
-        self.add_micro_batches(len(left), lambda rows, out: self.kernels.matmul(left[rows].T, right[rows], out), memory)
+        total, memory = self.allocate_gradient(weight)
+        self.add_products(len(left), lambda rows: (left[rows], right[rows]), memory)
         return total
+
+    def allocate_gradient(self, weight: Tensor) -> tuple[Tensor, Array]:
+        """Like `allocate`. If possible, the memory is where the gradient is accumulated, which saves a copy."""
+        place = self.joint.claim_gradient(weight.name) if self.joint and isinstance(weight, Parameter) else None
+        return allocate(weight.shape, weight) if place is None else (wrap_array(place), place)
 
 
 class _Recorded(autograd.Function):  # type: ignore[misc]

@@ -17,6 +17,7 @@ from ..delta_net import L2_EPS, Features, GatedDeltaNet
 from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
 from ..linear import Linear, LoRA, Shared
 from ..rope_tables import compute_frequencies
+from ..scope import Scope
 from .host_routing import HostMoveRows
 from .plain import PlainBackend
 
@@ -91,13 +92,22 @@ def is_cpu_independent(config: Config, params: Params) -> bool:
     return not has_other_layers and (params.is_pretraining or params.objective == "sft")
 
 
+def can_select_tokens(config: Config, params: Params) -> bool:
+    """Return whether projections may skip unneeded tokens, and compute equal ones once.
+
+    The experts' load counts all tokens, dropout makes equal tokens differ, and a teacher may have any architecture.
+    """
+    has_other_rows = config.latent or config.prediction_layers
+    return not (has_other_rows or config.experts or params.lora_dropout or params.teacher)
+
+
 def count_joint_tokens(config: Config, params: Params) -> int:
     """Return the size up to which micro-batches should share a pass, or 0 if that would change the results.
 
     Each weight must get its gradient from one operator, and dropout draws for one micro-batch at a time.
     """
     has_shared_weights = params.parts > 1 or (config.fuses_gate_up and params.uses_lora)
-    if has_shared_weights or params.lora_dropout or not is_cpu_independent(config, params):
+    if has_shared_weights or not can_select_tokens(config, params) or not is_cpu_independent(config, params):
         return 0
     return JOINT_LORA_TOKENS if params.uses_lora else JOINT_TOKENS
 
@@ -185,11 +195,18 @@ def compute_features(cell: Features, projected: Tensor, positions: Tensor) -> Te
 class KernelLayer(DecoderLayer):
     """Leaves the residual connections to the kernels."""
 
-    def __init__(self, kernels: Any, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, kernels: Any, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
+        super().__init__(scope, attention, mlp)
         self.kernels = kernels
+        parts = [type(getattr(each, "partitions", None)) for each in (attention, mlp)]
+        self.uses_only_kernels = parts == [KernelSelfAttention, KernelMLP] and not scope.params.lora_dropout
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
+        add_branches = partial(KernelLayer.add_branches, self, mask)
+        return self.kernels.fuse(add_branches, x) if self.uses_only_kernels else add_branches(x)
+
+    def add_branches(self, mask: Tensor, x: Tensor) -> Tensor:
+        """Return the layer's output."""
         x = self.add_branch(x, self.input_layernorm, lambda normalized: self.self_attn(normalized, mask))
         return self.add_branch(x, self.post_attention_layernorm, self.mlp)
 
