@@ -431,9 +431,11 @@ def _format_fault_counts(job: Json) -> str:
 
 def end_text(job: Json) -> str:
     """Format a finished job. For a failure, show the innermost user frame instead of the full traceback."""
-    traceback = (job["failure"] or {}).get("traceback") or ""
+    failure = job["failure"] or {}
+    traceback = failure.get("traceback") or ""
     lines = [job_text(job | {"failure": None})]
-    if frames := USER_FRAME.findall(sanitize(traceback)):
+    frames = USER_FRAME.findall(sanitize(traceback))
+    if frames and failure.get("kind") != "STARTUP":  # then the node, the storage or Muster is the cause
         file, line, code = frames[-1]
         lines += [f"In your code: {file}, line {line}", f"    {code}"]
     elif traceback and "Traceback" not in traceback:

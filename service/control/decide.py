@@ -264,7 +264,7 @@ def _leave_full_disks(draft: Draft) -> bool:
     waiting = {report.host for report in draft.seen.reports(draft.live.hosts) if report.rank.trouble}
     if draft.live.addresses or not waiting:
         return False
-    faults = [fault for host in draft.select_hosts(waiting) if (fault := find_node_fault(draft.seen, host))]
+    faults = [fault for host in draft.select_hosts(waiting) if (fault := find_node_fault(draft.job, draft.seen, host))]
     nodes = tuple(node for fault in faults for node in fault.nodes)
     if not faults or not exclude_nodes(draft, replace(faults[0], nodes=nodes)):
         return False

@@ -11,9 +11,9 @@ from tests.control_plane.bad_nodes import EVIDENCE, NO_RETRIES, bad_nodes, list_
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.control_plane.simulation import databases, run_schedule
 from tests.messages import has_code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.release import UNREPORTED_RELEASE
-from workers.common.wire.devices import DeviceStatus
+from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, DeviceStatus
 from workers.common.wire.reports import Failure, Health
 
 pytestmark = pytest.mark.slow
@@ -141,6 +141,39 @@ def test_a_node_is_excluded_if_the_store_denies_it_access_but_not_for_an_outage(
         cluster.until(lambda: cluster.outcomes("job"))
         cluster.reach(job=1)
         assert cluster.nodes_of("job") == used
+
+
+NOT_BUILT = Reason.of("kernels_not_built", path="avx2.so")
+WRONG_TARGET = Reason.of("kernel_target_unsupported", target="aarch64", targets="avx2")
+
+
+def fail_first_rank(cluster, why, **spec):
+    cluster.submit("job", **spec)
+    cluster.reach(job=1)
+    [host] = cluster.world.hosts.values()
+    host.update_report(failure=Failure("storage", why, "", 0))
+    cluster.until(lambda: cluster.outcomes("job"))
+
+
+@pytest.mark.parametrize("why", [NOT_BUILT, WRONG_TARGET], ids=kind_of)
+def test_a_job_without_retries_leaves_a_misconfigured_node(why):
+    with shared_cluster(a=1, b=1) as cluster:
+        fail_first_rank(cluster, why, budgets=NO_RETRIES)
+        cluster.reach(job=1)
+        assert (cluster.nodes_of("job"), list_named(cluster)) == ("b", ["node-a"])
+
+
+@pytest.mark.parametrize(
+    ("nodes", "why", "environment"),
+    [({"a": 1}, NOT_BUILT, {}), ({"a": 1, "b": 1}, WRONG_TARGET, {KERNEL_TARGET_VARIABLE: "aarch64"})],
+    ids=["only node", "own target"],
+)
+def test_a_misconfiguration_that_no_other_node_avoids_fails_the_job_at_once(nodes, why, environment):
+    with shared_cluster(**nodes) as cluster:
+        fail_first_rank(cluster, why, environment=environment)
+        cluster.until(lambda: cluster.row("job").phase != "DRAINING")
+        assert (cluster.row("job").phase, cluster.outcomes("job"), list_named(cluster)) == ("FAILED", ["STARTUP"], [])
+        assert kind_of(why) in kinds_in(get_reason(cluster))
 
 
 def test_the_status_names_a_ranks_storage_error_although_the_others_report_a_delay():

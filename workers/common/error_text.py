@@ -6,7 +6,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from workers.common.errors import ProgramError, WorkerError
+from workers.common.errors import ProgramError, UnfitNode, WorkerError
 from workers.common.messages.reason import NOTHING, Reason, map_arguments, parts_of
 
 MAX_SUMMARY_CHARACTERS = 2000
@@ -54,8 +54,10 @@ def _shorten(value: str | int) -> str:
 def format_traceback(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:
     """Format a traceback, without Muster's frames if the error is the user's. `code` is the job's code folder.
 
-    A ProgramError that involves no user frame and has no cause gives "", since its message says everything.
+    UnfitNode gives "", since its message says everything. So does a ProgramError without a user frame and a cause.
     """
+    if isinstance(error, UnfitNode) and not os.environ.get(DEBUG_VARIABLE):
+        return ""
     folder = f"{code}/"
     trace = traceback.TracebackException.from_exception(error)
     full = "".join(trace.format())
@@ -111,7 +113,7 @@ def _drop_muster_frames(trace: traceback.TracebackException, folder: str) -> Non
 def log_error(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:
     """Write an error to the job's log, and return its traceback."""
     text = format_traceback(error, code, is_script=is_script)
-    message = f"{error}\n" if isinstance(error, ProgramError) and str(error) not in text else ""
+    message = f"{error}\n" if isinstance(error, ProgramError | UnfitNode) and str(error) not in text else ""
     sys.stderr.write(text + message)
     sys.stderr.flush()
     return text

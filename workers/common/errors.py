@@ -126,7 +126,7 @@ class CorruptFile(StorageError):
 
 
 class UnfitNode(WorkerError):
-    """This node computes wrong results, or cannot reach what a rank needs."""
+    """This node computes wrong results, is misconfigured, or cannot reach what a rank needs."""
 
 
 class ForkFailed(WorkerError):

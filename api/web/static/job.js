@@ -44,9 +44,10 @@ function showFailure() {
   byId("failure").hidden = !traceback;
   if (!traceback || byId("failure").childElementCount) return;
   const own = findUserFrame(traceback);
+  const isOwn = own.file && job.failure.kind !== "STARTUP"; // then the node, the storage or Muster is the cause
   byId("failure").append(el("h2", {}, words.why_failed), el("pre", { className: "bad" }, own.error),
-    ...(own.file ? [el("p", {}, fill(words.own_line, own)), el("pre", { className: "own" }, own.code)] : []),
-    el("details", { open: !own.file }, el("summary", {}, words.traceback), el("pre", {}, traceback)));
+    ...(isOwn ? [el("p", {}, fill(words.own_line, own)), el("pre", { className: "own" }, own.code)] : []),
+    el("details", { open: !isOwn }, el("summary", {}, words.traceback), el("pre", {}, traceback)));
 }
 
 function show(found) {

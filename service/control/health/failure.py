@@ -28,6 +28,16 @@ ATTRIBUTED_KINDS = {
     "device_error": "RANK_CRASH",
 }
 """By message code. Like a segmentation fault, a device's error may come from the node or from the program."""
+MISCONFIGURATIONS = frozenset(
+    {
+        "kernel_target_unsupported",
+        "kernel_version_unknown",
+        "kernels_not_built",
+        "kernels_not_loaded",
+        "open_file_limit",
+    }
+)
+"""The message codes of faults in a node's installation or settings. A retry on that node would fail the same way."""
 CORRUPTION = "CORRUPTION"
 """A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
 EXCUSED = "node_fault"
@@ -157,7 +167,8 @@ def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | N
     if failure is not None:
         kind = _classify_report(failure)
         cannot_fit = kind == "MEMORY" and failure.kind == "user"  # it happened before the first step
-        is_final = kind in ("USER", "MUSTER") or cannot_fit
+        is_misconfigured = bool(MISCONFIGURATIONS & kinds_in(failure.summary))
+        is_final = kind in ("USER", "MUSTER") or cannot_fit or is_misconfigured
         text = Reason.of("of_rank", rank=rank, why=Reason.recognize(failure.summary))
         return Cause(kind, text, failure.step, failure.traceback, is_final)
     if end is None or report.state in DONE:

@@ -2,12 +2,13 @@
 
 from dataclasses import dataclass
 
+from service.control.health.failure import MISCONFIGURATIONS
 from service.control.health.reported import read_unwritable_folder, select_messages
 from service.control.state.features import find_missing_support
 from service.control.state.job import ExclusionKind, Host, Job, Json
 from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
-from workers.common.wire.devices import describe_faults
+from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, describe_faults
 from workers.common.wire.reports import HostReport
 
 
@@ -24,7 +25,7 @@ class NodeFault:
     vote: Json | None = None
 
 
-def find_node_fault(seen: Seen, host: Host) -> NodeFault | None:
+def find_node_fault(job: Job, seen: Seen, host: Host) -> NodeFault | None:
     """Return the fault of a node on which a host's rank has failed, or waits to start."""
     report = seen.report(host.number)
     if report is None:
@@ -34,7 +35,7 @@ def find_node_fault(seen: Seen, host: Host) -> NodeFault | None:
         return NodeFault("device", nodes, why, is_binding=True)
     if report.health is not None and report.health.wrong:
         return NodeFault("health", nodes, Reason.recognize(report.health.wrong))
-    if why := _find_denial(report):
+    if why := _find_denial(report) or _find_misconfiguration(job, report):
         return NodeFault("health", nodes, why)
     why = _find_full_scratch(report, seen.storage)
     return None if why is None else NodeFault("disk", nodes, why)
@@ -65,6 +66,16 @@ def _find_denial(report: HostReport) -> Reason | None:
     if failure is None or report.health is None or not report.health.apart:
         return None
     return next(select_messages(failure.summary, ("s3_denied",)), None)
+
+
+def _find_misconfiguration(job: Job, report: HostReport) -> Reason | None:
+    """Return the fault in the node's installation or settings that a rank reports."""
+    failure = report.rank.failure
+    if failure is None:
+        return None
+    # A target that the job sets would follow it to each new worker.
+    own = {"kernel_target_unsupported"} if KERNEL_TARGET_VARIABLE in job.spec.environment else set()
+    return next(select_messages(failure.summary, MISCONFIGURATIONS - own), None)
 
 
 def _find_full_scratch(report: HostReport, storage: str) -> Reason | None:

@@ -162,7 +162,7 @@ def excuse_node_faults(draft: Draft, causes: Mapping[int, Cause]) -> dict[int, C
     """Exclude the nodes that explain these hosts' failures. Return the causes, with those failures excused."""
     audits = {cause: _blame_outvoted(draft, cause) for cause in set(causes.values()) if cause.kind == CORRUPTION}
     faults = {
-        host.number: audits.get(causes[host.number]) or find_node_fault(draft.seen, host)
+        host.number: audits.get(causes[host.number]) or find_node_fault(draft.job, draft.seen, host)
         for host in draft.select_hosts(causes)
     }
     # Hundreds of ranks may report the same fault, which must count once.

@@ -112,7 +112,7 @@ def reject_host(draft: Draft, number: int, why: str) -> None:
     [host] = draft.select_hosts([number])
     draft.terminate(number)
     draft.emit("JOIN_FAILED", Reason.of("does_not_join", host=number, why=locate(draft, [host.node], why)))
-    fault = find_missing_feature(draft.job, draft.seen, host) or find_node_fault(draft.seen, host)
+    fault = find_missing_feature(draft.job, draft.seen, host) or find_node_fault(draft.job, draft.seen, host)
     if fault is None and kind_of(why) in MISMATCH_CODES:
         fault = NodeFault("probe", (host.node,), Reason.recognize(why))
     if fault is not None:

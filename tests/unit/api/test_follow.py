@@ -143,6 +143,12 @@ def test_user_frame_of_a_script_is_found_in_its_job_folder() -> None:
     assert "In your code: tools/train.py, line 3\n    f()" in shown(Watched(failed))
 
 
+def test_a_startup_failure_is_not_attributed_to_a_user_frame() -> None:
+    traceback = 'Traceback (most recent call last):\n  File "/s/j1/code-0a1b/program.py", line 3, in build\n    f()\n'
+    failed = JOB | {"phase": "FAILED", "failure": {"kind": "STARTUP", "text": "", "traceback": traceback}}
+    assert "program.py" not in shown(Watched(failed))
+
+
 def test_no_number_is_cut_in_a_narrow_terminal() -> None:
     job = JOB | {
         "phase": "RUNNING",

@@ -5,6 +5,8 @@ import subprocess
 
 import pytest
 
+from service.control.health.failure import MISCONFIGURATIONS
+from workers.common.error_text import format_traceback
 from workers.common.errors import UnfitNode
 from workers.common.messages.reason import kind_of
 from workers.common.spec.coercion import check_variables
@@ -39,7 +41,10 @@ def replace_cpu(monkeypatch, machine, missing=""):
 def find_refusal(function, *arguments):
     with pytest.raises(UnfitNode) as caught:
         function(*arguments)
-    return kind_of(caught.value.args[0])
+    code = kind_of(caught.value.args[0])
+    assert code in MISCONFIGURATIONS, "the controller would retry it"
+    assert not format_traceback(caught.value, "/job")
+    return code
 
 
 def call(function, *arguments):

@@ -89,7 +89,7 @@ def select_kernels(work: Work, operators: OperatorSelector, version: int) -> Any
     from ..operators.kernels.operators import KernelOperators  # older versions of MindSpore cannot import it
 
     if version != kernels.VERSION:
-        raise ProgramError(Reason.of("kernel_version_unknown", version=version, most=kernels.VERSION))
+        raise UnfitNode(Reason.of("kernel_version_unknown", version=version, most=kernels.VERSION))
     stop_pool_spinning()  # no graph will run
     operators.cpu_kernels = KernelOperators(Kernels(load_library(), work.threads))
     operators.numeric_class[CPU_KERNELS] = str(version)
