@@ -172,6 +172,16 @@ def test_the_single_sample_at_the_end_of_an_epoch_is_no_spike(tmp_path):
     assert run.result.step_counts.applied == 12
 
 
+def test_diverged_weights_are_named_instead_of_the_only_sample_of_a_step(tmp_path):
+    """The first update makes every loss overflow. The second step is the end of the epoch."""
+    (tmp_path / "program.py").write_text(OUTLIER.replace("1e-4", "1e30"))
+    spec = {"program": "program:build", "execution": "eager", "shards": 6, "shard_batch": 8, "params": {"outlier": 0}}
+    with pytest.raises(
+        LocalFailed, match=pattern("anomaly_failed", step=2, samples=pattern("anomaly_weights", step=1))
+    ):
+        run_local(spec | {"steps": 2}, tmp_path, 1, tmp_path / "run", servers=SERVERS)
+
+
 def test_ranks_that_share_the_hashing_of_large_gradients_record_the_same_fingerprints(tmp_path):
     """The gradients span two buckets, and the ranks' slices end within chunks."""
     spec = {"program": "program:build", "execution": "eager", "shards": 5, "shard_batch": 2, "steps": 2}

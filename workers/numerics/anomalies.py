@@ -318,13 +318,24 @@ def _find_level_before_skips(history: History, policy: AnomalyPolicy, step: int)
     """Return the latest level if the steps before `step` were skipped, or if many recent ones were spikes."""
     if policy.action == "fail" or not history.losses:  # a rollback empties the window
         return None
+    latest = find_last_kept(history, step)
+    is_suspect = latest < step - 1 or _has_lasted(history)
+    return Level(latest, max(history.losses)) if is_suspect and latest > 0 else None
+
+
+def find_last_kept(history: History, step: int) -> int:
+    """Return the last step before `step` that was neither skipped nor rolled back, or 0."""
     latest = step - 1
     for bad, restore_step in reversed(history.dropped):
         if bad < latest:
             break
         latest = min(latest, restore_step)
-    is_suspect = latest < step - 1 or _has_lasted(history)
-    return Level(latest, max(history.losses)) if is_suspect and latest > 0 else None
+    return latest
+
+
+def blames_weights(history: History, policy: AnomalyPolicy, control_loss: float) -> bool:
+    """Return whether the batch of the last kept step would now be a bad step too."""
+    return not math.isfinite(control_loss) or control_loss > _compute_limit(history.losses, policy.loss_factor, 1)
 
 
 def _find_level_before_rise(history: History, policy: AnomalyPolicy, count: int) -> Level | None:

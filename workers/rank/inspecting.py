@@ -16,7 +16,7 @@ from workers.compute.device.trials import naming_trial
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.data.naming import name_samples, unpack_sample
-from workers.numerics.anomalies import Anomaly, list_non_finite
+from workers.numerics.anomalies import Anomaly, blames_weights, find_last_kept, list_non_finite
 from workers.numerics.clipping import condense_squares
 from workers.numerics.mesh import list_dp_replicas
 from workers.numerics.records import StepRecords, collect_records
@@ -112,9 +112,11 @@ def score_gradient(measurement: Measurement) -> float:
 
 
 def find_samples(generation: Generation, anomaly: Anomaly, records: StepRecords) -> Reason:
-    """Name the samples that contribute most to an anomaly."""
+    """Name the samples that contribute most to an anomaly, unless the weights are its cause."""
     if anomaly.subject == "input":
         return _name_non_finite_inputs(generation, records)
+    if why := _find_damaged_weights(generation, anomaly.step):
+        return why
     if anomaly.subject == "gradient":
         return name_worst(generation, measure_step(generation), score_gradient)
     median_loss = generation.rank_state.step_monitor.compute_median_loss()
@@ -124,6 +126,17 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: StepRecords)
 
     losses = [Measurement(*each) for each in records.list_losses()]
     return name_worst(generation, losses, score_loss)
+
+
+def _find_damaged_weights(generation: Generation, step: int) -> Reason | None:
+    """Recompute a batch that the job has trained on. If that is bad too, the worst sample of `step` is innocent."""
+    monitor = generation.rank_state.step_monitor
+    earlier = find_last_kept(monitor.history, step)
+    # The job in `start_from` may have had other data, and earlier rollouts are gone.
+    if earlier <= monitor.history.start.total or generation.rank_state.rollouts is not None:
+        return None
+    is_damaged = blames_weights(monitor.history, monitor.policy, measure_control(generation, earlier - 1))
+    return Reason.of("anomaly_weights", step=earlier) if is_damaged else None
 
 
 def _name_non_finite_inputs(generation: Generation, records: StepRecords) -> Reason:

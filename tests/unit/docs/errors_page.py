@@ -162,7 +162,7 @@ NESTED = {
     "anomaly_skipped.why": "anomaly_(loss|gradient|buffer|input)(_spike)?",
     "anomaly_diverged.why": "control_(loss_rose|non_finite)",
     "anomaly_ends_job.remedy": "overflow_(static|minimum) rollback_too_long",
-    "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
+    "anomaly_skipped.samples": "anomaly_(samples|weights|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices mixture_sample",
     "corruption_permanent.what": "audit_(gradients|state)",
     "conformance_skipped.why": "conformance_(off|node_off|verified|verified_pretraining|verified_rollouts)",

@@ -223,3 +223,8 @@ def test_a_long_run_drops_only_its_bad_steps(steps):
     assert run.dropped == sorted({*spikes, *non_finite, *range(shift + 1, shift + 11)})
     assert run.controls == 1
     assert len(msgspec.json.encode(run.history)) < 25_000
+
+
+@pytest.mark.parametrize(("loss", "is_blamed"), [(3.9, False), (4.1, True), (math.nan, True)])
+def test_the_weights_are_blamed_if_a_trained_batch_has_become_a_spike(loss, is_blamed):
+    assert anomalies.blames_weights(History(losses=(2.0, 1.0)), SKIP, loss) == is_blamed
