@@ -1,8 +1,10 @@
 """The `finetune` command, the text form of its preview, and the parts that `pretrain` shares."""
 
 import json
+import re
 import reprlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from inspect import Parameter, signature
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,12 +13,12 @@ import typer
 import yaml
 
 from api.cli.jobs import report_submission
-from api.cli.render import sanitize
+from api.cli.render import format_api_error, sanitize
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, fail, out
 from api.cli.text_flags import read_system, read_template
 from api.cli.upload_bar import upload_bar
-from api.client import locate_models, locate_teacher
+from api.client import MusterError, locate_models, locate_teacher
 from api.finetune_options import (
     COMMAND_OPTIONS,
     describe_families,
@@ -25,7 +27,7 @@ from api.finetune_options import (
     list_foreign_fields,
 )
 from api.installation import IS_FULL
-from workers.recipes.finetune.options import Option
+from workers.recipes.finetune.options import FINETUNE, Option
 
 Json = dict[str, Any]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")]
@@ -34,11 +36,17 @@ SHORT_TEXT.maxstring = 80
 WEIGHTS_FLAGS = ("--source-weights", "--weights")
 RENAMED_FIELDS = {"phases": ("--phase",), "weights": WEIGHTS_FLAGS}
 """The flags of the request fields that have another name on the command line."""
+SUBJECT = re.compile(r"(?:\bparams\.|^error(?: \(\d+\))?: |^- |(?<=; ))(\w+)(?=: | is | has | gives )", re.MULTILINE)
+"""The field that a refusal is about, after `params.` or at the beginning of a problem."""
+
+
+def _format_flag(field: str) -> str:
+    return f"--{field.replace('_', '-')}"
 
 
 def _create_parameter(option: Option) -> Parameter:
     """Return a parameter without a default value, so that the request has only the options that were given."""
-    flag = f"--{option.name.replace('_', '-')}"
+    flag = _format_flag(option.name)
     if option.kind is bool and option.default is not False:
         flag += f"/--no-{flag[2:]}"
     checks: Json = {"exists": True, "dir_okay": False} if option.is_file else {}
@@ -72,12 +80,33 @@ def declare_options(function: Callable[..., None]) -> Callable[..., None]:
     foreign = [
         _create_foreign_parameter(flag, name)
         for field in list_foreign_fields(name)
-        for flag in RENAMED_FIELDS.get(field, [f"--{field.replace('_', '-')}"])
+        for flag in RENAMED_FIELDS.get(field, [_format_flag(field)])
     ]
     parameters = [model, data, *map(_create_parameter, COMMAND_OPTIONS[name]), *others, *foreign]
     vars(function)["__signature__"] = signature(function).replace(parameters=parameters)
     function.__doc__ = str(function.__doc__).format(families=describe_families())
     return function
+
+
+@contextmanager
+def naming_flags(command_name: str, options: Json) -> Iterator[None]:
+    """Print a refusal with the command's flags in place of fields. A field that `--set` gives keeps its name."""
+    flags = {option.name: _format_flag(option.name) for option in COMMAND_OPTIONS[command_name]}
+    flags |= {field: names[0] for field, names in RENAMED_FIELDS.items() if field in options}
+    overridden = {item.partition("=")[0].strip().removeprefix("params.") for item in options.get("overrides", ())}
+
+    def rename(match: re.Match[str]) -> str:
+        field = match[1]
+        if field not in flags or field in overridden:
+            return match[0]
+        return match[0].removesuffix(field).removesuffix("params.") + flags[field]
+
+    try:
+        yield
+    except MusterError as error:
+        fail(SUBJECT.sub(rename, format_api_error(error.status, error.detail, error.errors)))
+    except ValueError as error:
+        fail(SUBJECT.sub(rename, f"error: {error}"))
 
 
 @command
@@ -113,13 +142,14 @@ def finetune(
     if "system" in options:
         options["system"] = read_system(options["system"])
     if dry_run:
-        result = _create_preview(options)
+        with naming_flags(FINETUNE, options):
+            result = _create_preview(options)
         show_preview(result, as_json, _show_sample)
         if errors := (result["preview"].get("reward_test") or {}).get("errors"):
             fail("\n".join(f"error: {sanitize(error['text'])}" for error in errors))
         return
     with connect() as client:
-        with upload_bar() as progress:
+        with naming_flags(FINETUNE, options), upload_bar() as progress:
             submission = client.finetune(**options, progress=progress)
         report_submission(client, submission, as_json, not detach)
     if not detach:

@@ -10,6 +10,7 @@ from api.cli.finetune import (
     Detach,
     collect_options,
     declare_options,
+    naming_flags,
     select_preview,
     show_preview,
     suggest_export,
@@ -20,6 +21,7 @@ from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, show
 from api.installation import IS_FULL
 from api.pretrain_options import format_count
+from workers.recipes.finetune.options import PRETRAIN
 
 Json = dict[str, Any]
 SOURCES_HELP = (
@@ -67,11 +69,12 @@ def pretrain(
     options = collect_options(
         options | {"weights": weights}, phases=phases, mixture=mixture, overrides=overrides, **scheduling
     )
-    if dry_run:
-        show_preview(_create_preview(model, sources, options), as_json, show_plan)
-        return
-    client = connect()
-    submission = client.pretrain(model, sources, **options)
+    with naming_flags(PRETRAIN, options):
+        if dry_run:
+            show_preview(_create_preview(model, sources, options), as_json, show_plan)
+            return
+        client = connect()
+        submission = client.pretrain(model, sources, **options)
     report_submission(client, submission, as_json, not detach)
     if not detach:
         suggest_export(submission["id"])

@@ -104,7 +104,7 @@ def test_a_family_reaches_the_checks_the_help_and_the_planner(extended):
 def test_an_option_reaches_the_command_the_request_and_the_form(extended):
     assert re.search(r"--adam-epsilon .*second moment \(default: 1e-08\)", extended["help"])
     assert json.loads(extended["variant"])["spec"]["params"]["adam_epsilon"] == 0.001
-    assert "params.adam_epsilon is 1.0" in extended["bad_option"]
+    assert "--adam-epsilon is 1.0" in extended["bad_option"]
     assert {"type": "number"} in extended["rest"]["adam_epsilon"]["anyOf"]
     for language, hint in (("en", "second moment"), ("zh", "二阶矩")):
         assert re.search(rf'name="adam_epsilon".* placeholder="1e-08">\s*<small.*{hint}', extended[language])
@@ -113,6 +113,6 @@ def test_an_option_reaches_the_command_the_request_and_the_form(extended):
 def test_an_objective_decides_how_the_preflight_reads_the_data(extended):
     sample = json.loads(extended["objective"])["preview"]["sample"]
     assert [span["text"] for span in sample if span["is_trained"]] == ["good</s>"]
-    assert "params.pack is True" in extended["packed"]
+    assert "--pack is True" in extended["packed"]
     assert "'chosen'" in extended["unknown_objective"]
     assert re.search(r"--objective .*chosen", extended["help"])

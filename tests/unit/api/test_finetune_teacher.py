@@ -41,14 +41,14 @@ def workspace(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("", "params.teacher is not set"),
+        ("", "--teacher is not set"),
         ("--teacher base", pattern("teacher_is_student")),
         ("--teacher renamed", pattern("teacher_other_tokenizer", id=32, ours="'A'", theirs="'AA'")),
         ("--teacher shorter", pattern("teacher_other_tokenizer", id=33, theirs=pattern("teacher_no_token"))),
         ("--teacher adapter --add-tokens <a>", pattern("teacher_other_tokenizer", id=257, ours="'<a>'")),
-        ("--teacher gpt", "params.teacher: config.json: model_type is 'gpt2'"),
-        ("--teacher narrow --parts 2", "params.teacher: params.parts is 2; expected at most 1"),
-        ("--teacher adapter --kl-beta 1", "params.objective is 'distill'"),
+        ("--teacher gpt", "--teacher: config.json: model_type is 'gpt2'"),
+        ("--teacher narrow --parts 2", "--teacher: --parts is 2; expected at most 1"),
+        ("--teacher adapter --kl-beta 1", "--objective is 'distill'"),
     ],
 )
 def test_an_unsuitable_teacher_is_refused_before_submission(options, message):

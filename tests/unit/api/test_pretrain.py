@@ -137,8 +137,12 @@ def test_the_sources_determine_a_missing_vocabulary_size():
         ("small.json wide.npy --no-mask-documents", pattern("pretrain_token_too_high", token=299)),
         ("base wide.npy --no-mask-documents", pattern("pretrain_token_too_high", size=257)),
         ("small.json web --set params.config.model_type=gpt2", "model_type is 'gpt2'"),
-        ("small.json web --lora 8", "params.lora is 8"),
-        ("small.json web --tensor-parallel 2", pattern("finetune_parts")),
+        ("small.json web --lora 8", "--lora is 8"),
+        ("small.json web --set params.lora=8", "params.lora is 8"),
+        ("small.json web --phase web=1", "--phase has 'web=1'"),
+        ("small.json web --warmup soon", "--warmup has 'soon'"),
+        ("small.json wide.npy", "--end-token.*--no-mask-documents"),
+        ("small.json web --tensor-parallel 2", "--tensor-parallel is 2, but parts is 1"),
         ("small.json web --keep-best --validation-samples 0", pattern("finetune_no_validation")),
         ("small.json web --template chatml", pattern("finetune_only_option", name="--template")),
     ],
@@ -146,6 +150,11 @@ def test_the_sources_determine_a_missing_vocabulary_size():
 def test_a_mistake_is_refused_before_submission(line, message):
     result = run_dry(f"{line} --steps 9")
     assert (result.exit_code, bool(re.search(message, result.output))) == (3, True), result.output
+
+
+def test_the_services_refusal_names_the_flag(connected):
+    result = run(f"pretrain {FLAGS} small.json web --steps 9 --adam-beta1 2")
+    assert (result.exit_code, "(422): --adam-beta1 is 2" in result.output) == (3, True), result.output
 
 
 @pytest.mark.parametrize(("context", "codes"), [(9, ["pretrain_beyond_context"]), (10, [])])
