@@ -31,7 +31,7 @@ from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.memory import allocate_like
-from workers.compute.tensor_parallel.vocabulary import LogitsPartition, TablePartition, VocabCrossEntropy
+from workers.compute.tensor_parallel.vocabulary import LogitsPartition, VocabCrossEntropy
 
 TYPE_NAMES = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
 
@@ -89,11 +89,11 @@ def _find_read_outside_calls(structure: Structure) -> set[int]:
 
 
 def call_upcast(cell: nn.Cell, call: Callable[[], Any]) -> Any:
-    """Run a cell as Python, with values in its own half-stored weights. Some layers upcast only what they read."""
-    if getattr(type(cell), "_reads_stored_weights", False):  # as the CPU kernels do
+    """Run a cell as Python, with values in its own half-stored weights, unless it reads their storage itself."""
+    if getattr(type(cell), "_reads_stored_weights", False):
         return call()
     weights = [item for item in get_own_parameters(cell).values() if needs_upcast(item)]
-    if not weights or isinstance(cell, TablePartition | GroupedLinear):
+    if not weights:
         return call()
     copies = [*map(_upcast, weights)]
     by_address = dict(zip(map(autograd.get_address, copies), weights, strict=True))

@@ -52,6 +52,8 @@ BY_INNER_AXIS = 2
 class GroupedLinear(TiledOperator):
     """See Context.GroupedLinear."""
 
+    _reads_stored_weights = True
+
     def __init__(self, selector: OperatorSelector, weights: Sequence[Parameter]) -> None:
         super().__init__()
         shapes = {item.shape if isinstance(item, Parameter) else () for item in weights}

@@ -42,6 +42,8 @@ _masked_fill = ops.MaskedFill()
 class TablePartition(nn.Cell):  # type: ignore[misc]
     """One range of rows of a table."""
 
+    _reads_stored_weights = True
+
     def __init__(self, tables: Sequence[Parameter], index: int) -> None:
         super().__init__()
         sizes = [table.shape[0] for table in tables]
