@@ -30,9 +30,9 @@ class Backend(ABC):
     """`mindspore.ops` or `mindspore.mint`, for the functions that both have, such as `cat` and `split`."""
     attention_class = Attention
     mlp_class = MLP
-    layer_class: Any = None
-    gated_attention_class: Any = None
-    """These two replace `DecoderLayer` and `GatedAttention`, if they are set."""
+    layer_class: Callable[..., Any]
+    gated_attention_class: type[Attention]
+    """`DecoderLayer` and `GatedAttention`, or subclasses. decoder.py imports this module, so each backend sets them."""
 
     def __init__(self, ctx: "Context") -> None:
         self.ctx = ctx

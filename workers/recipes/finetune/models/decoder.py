@@ -12,7 +12,8 @@ from .latent_attention import LatentAttention
 from .layers import Attention, HeadNorm, RotaryTables, get_length
 from .linear import Shared
 from .operators import create_mask
-from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp, initialize_norm
+from .scope import Scope, TensorParallel, create_mlp, initialize_norm
+from .shapes import describe_attention
 
 
 class Decoder(nn.Cell):  # type: ignore[misc]
@@ -161,26 +162,21 @@ def create_layer(root: Scope, index: int, window: int | None, rotary_tables: Rot
     if config.experts and index in config.experts.layers:
         return SparseLayer(scope, attention, MixtureOfExperts(scope.enter("mlp"), config.experts))
     mlp = create_mlp(scope.enter("mlp"), config.intermediate_size)
-    layer_class = PostNormLayer if config.post_norms else root.backend.layer_class or DecoderLayer
+    layer_class = PostNormLayer if config.post_norms else root.backend.layer_class
     return layer_class(scope, attention, mlp)
 
 
 def create_attention(scope: Scope, rotary_tables: RotaryTables, window: int | None) -> TensorParallel:
     """Return attention that is partitioned by key-value heads."""
     config = scope.config
-    keys = scope.split(config.num_key_value_heads) * config.head_dim
-    queries = keys * config.num_attention_heads // config.num_key_value_heads
-    projections = zip(
-        scope.create_linear("q_proj", 2 * queries if config.gates_attention else queries, COLUMN_PARALLEL),
-        scope.create_linear("k_proj", keys, COLUMN_PARALLEL),
-        scope.create_linear("v_proj", keys, COLUMN_PARALLEL),
-        scope.create_linear("o_proj", queries, ROW_PARALLEL),
-        strict=True,
+    groups = config.num_key_value_heads
+    shapes = describe_attention(
+        config.hidden_size, config.num_attention_heads, groups, config.head_dim, config.gates_attention
     )
+    projections = scope.create_partitions(shapes, groups)
     names = "qk" if config.qk_norm else ""
     norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
-    gated_class = scope.backend.gated_attention_class or GatedAttention
-    attention_class = gated_class if config.gates_attention else scope.backend.attention_class
+    attention_class = scope.backend.gated_attention_class if config.gates_attention else scope.backend.attention_class
     partitions = [
         attention_class(
             each,

@@ -114,6 +114,11 @@ class SwapAxes(nn.Cell):  # type: ignore[misc]
         return (swap_axes(gradient),)
 
 
+def keep_axes(heads: Tensor) -> Tensor:
+    """Replace `SwapAxes` for an attention that takes the heads without a transpose."""
+    return heads
+
+
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, rotate_half: Tensor) -> Tensor:
     """Rotate each head by the angles of its position."""
     swapped = matmul(x.reshape(-1, x.shape[2]), rotate_half).reshape(x.shape)

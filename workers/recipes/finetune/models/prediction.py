@@ -13,6 +13,7 @@ from .backend import Backend
 from .decoder import Decoder, create_layer, create_tables
 from .operators import cast
 from .scope import Scope, create_replicated_linear
+from .shapes import describe_prediction_input
 
 if TYPE_CHECKING:
     from muster import Context
@@ -71,7 +72,7 @@ class PredictionInput(nn.Cell):  # type: ignore[misc]
         hidden = scope.config.hidden_size
         self.enorm = scope.create_norm("enorm", feeds_matmuls=True)
         self.hnorm = scope.create_norm("hnorm", feeds_matmuls=True)
-        self.eh_proj = create_replicated_linear(scope, "eh_proj", hidden, 2 * hidden)
+        self.eh_proj = create_replicated_linear(scope, "eh_proj", *describe_prediction_input(hidden)["eh_proj"])
         self.cat = scope.backend.library.cat
 
     def construct(self, embeddings: Tensor, hidden: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ from .backend import Backend
 from .config import Config, select_lora_targets
 from .layers import RMSNorm
 from .linear import Linear, LoRA
+from .shapes import Shapes, describe_mlp
 
 # The axis along which a weight of shape (outputs, inputs) is partitioned.
 COLUMN_PARALLEL = 0
@@ -184,6 +185,20 @@ class Scope:
             adapters = self.create_lora(name, widths, axis, inputs or self.config.hidden_size)
         return [self.backend.create_linear(*each) for each in zip(weights, biases, adapters, strict=True)]
 
+    def create_partitions(self, shapes: Shapes, units: int) -> list[tuple[Linear, ...]]:
+        """Return each partition's projections. The last is row-parallel, and the others are column-parallel.
+
+        A partition has a share of the `units`, such as heads. `gate_up_proj` gives it two projections.
+        """
+        shares = self.split(units)
+        axes = [COLUMN_PARALLEL] * (len(shapes) - 1) + [ROW_PARALLEL]
+        linears: list[Linear] = []
+        for (name, shape), axis in zip(shapes.items(), axes, strict=True):
+            count = 2 if name == "gate_up_proj" else 1
+            widths = np.tile(shares, count) * (shape[axis] // (count * units))
+            linears += self.create_linear(name, widths, axis, shape[1 - axis])
+        return [tuple(linears[index :: len(shares)]) for index in range(len(shares))]
+
     def find_rank(self, name: str) -> int:
         """Return the rank of a projection's adapter, or 0 if it has none."""
         if self.params.adapter:
@@ -245,14 +260,7 @@ def create_replicated_linear(scope: Scope, name: str, width: int, inputs: int | 
 
 def create_mlp(scope: Scope, width: int) -> TensorParallel:
     """Return an MLP that is partitioned by hidden units."""
-    widths = scope.split(width)
-    if scope.config.fuses_gate_up:
-        both = scope.create_linear("gate_up_proj", [*widths, *widths], COLUMN_PARALLEL)
-        halves = [both[: len(widths)], both[len(widths) :]]
-    else:
-        halves = [scope.create_linear(name, widths, COLUMN_PARALLEL) for name in ("gate_proj", "up_proj")]
-    projections = zip(*halves, scope.create_linear("down_proj", widths, ROW_PARALLEL), strict=True)
-    partitions = [
-        scope.backend.mlp_class(each, scope.backend.create_gate(scope.config.activation)) for each in projections
-    ]
+    config = scope.config
+    projections = scope.create_partitions(describe_mlp(config.hidden_size, width, config.fuses_gate_up), width)
+    partitions = [scope.backend.mlp_class(each, scope.backend.create_gate(config.activation)) for each in projections]
     return TensorParallel(scope, partitions)

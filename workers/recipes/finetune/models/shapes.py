@@ -1,6 +1,7 @@
-"""The shapes of a layer's matrices, from which the FLOPs, a checkpoint's size and the planner count weights.
+"""The shapes of a layer's matrices, for the cells, the FLOPs, a checkpoint's size and the planner.
 
-The cells create partitions of these matrices. tests/numerics/test_weight_shapes.py compares the two.
+`Scope.create_partitions` creates the matrices in the order of their entries, which decides their random initial values.
+Latent attention, DeltaNet and the experts compute their own shapes; tests/numerics/test_weight_shapes.py compares them.
 """
 
 from .config import Config, DeltaNetConfig, ExpertsConfig, LatentConfig

@@ -14,8 +14,9 @@ from mindspore import Tensor, mint, nn
 from ...settings import Params
 from ..backend import Backend, Documents, HeadOperators
 from ..config import Config, ExpertsConfig
+from ..decoder import DecoderLayer, GatedAttention
 from ..layers import Normalize, RotaryTables
-from ..operators import cast, matmul
+from ..operators import cast, keep_axes, matmul
 from . import ascend_decoding, ascend_routing
 from .ascend_delta_rule import AscendDeltaNet
 
@@ -31,6 +32,8 @@ class AscendBackend(Backend):
 
     is_eager = True  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
     library = mint  # CANN would compile the kernels of `ops` for their shapes
+    layer_class = DecoderLayer
+    gated_attention_class = GatedAttention
     mark_tokens = staticmethod(ascend_routing.mark_tokens)
     measure_load = staticmethod(ascend_routing.measure_load)
     add_counts = staticmethod(ascend_routing.add_counts)
@@ -152,8 +155,3 @@ class DocumentAttention(nn.Cell):  # type: ignore[misc]
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, documents: Documents) -> Tensor:
         return self.attend(queries, keys, values, documents[1])
-
-
-def keep_axes(heads: Tensor) -> Tensor:
-    """Replace `SwapAxes`."""
-    return heads

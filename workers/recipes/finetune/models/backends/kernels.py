@@ -16,6 +16,7 @@ from ..decoding.cache import Cache, Forms
 from ..delta_net import L2_EPS, Features, GatedDeltaNet
 from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
 from ..linear import Linear, LoRA, Shared
+from ..operators import keep_axes
 from ..rope_tables import compute_frequencies
 from ..scope import Scope
 from .host_routing import HostMoveRows
@@ -235,11 +236,6 @@ class Unrotated:
     def __call__(self, x: Tensor, length: int) -> Tensor:
         """Return the queries or keys."""
         return x
-
-
-def keep_axes(heads: Tensor) -> Tensor:
-    """Replace `SwapAxes`."""
-    return heads
 
 
 class KernelAttention(nn.Cell):  # type: ignore[misc]

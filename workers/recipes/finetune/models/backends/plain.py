@@ -11,6 +11,7 @@ from ...settings import Params, is_long_context
 from .. import experts, long_context, sigmoid_routing
 from ..backend import Backend, Documents, HeadOperators
 from ..config import Config, ExpertsConfig
+from ..decoder import DecoderLayer, GatedAttention
 from ..decoding import host
 from ..delta_net import DeltaRule, GatedDeltaNet
 from ..layers import GATES, DotProductAttention, Normalize, RotaryHeads, RotaryTables
@@ -22,6 +23,8 @@ class PlainBackend(Backend):
 
     is_eager = False
     library = ops
+    layer_class: Callable[..., DecoderLayer] = DecoderLayer
+    gated_attention_class = GatedAttention
     mark_tokens = staticmethod(experts.mark_tokens)
     measure_load = staticmethod(experts.measure_load)
     add_counts = staticmethod(sigmoid_routing.add_counts)
