@@ -47,9 +47,7 @@ class Setup:
 
 def build(ctx: "Context") -> Any:
     """Return a program that pretrains or fine-tunes a model, in full or with LoRA."""
-    params = read_params(ctx.params)
-    if params.kernels and not ctx._can_select_kernels:  # a clone may have another device or precision
-        params = replace(params, kernels=0)
+    params = drop_unusable_kernels(ctx, read_params(ctx.params))
     objective = None if params.is_pretraining else select_objective(params)
     base = fetch_base(ctx, params)
     if params.adapter and ctx.params.get("lora_dropout") is None:
@@ -71,6 +69,12 @@ def build(ctx: "Context") -> Any:
         new_parameters=["*.lora_*"] if params.lora else [],
         export=declare_export(ctx, params, setup),
     )
+
+
+def drop_unusable_kernels(ctx: "Context", params: Params) -> Params:
+    """Return the params without the kernels if a clone has another device or precision."""
+    # Such a job may run on a host of 0.5.0, which lacks the attribute.
+    return params if getattr(ctx, "_can_select_kernels", False) else replace(params, kernels=0)
 
 
 def declare_invariances(ctx: "Context", config: Config, params: Params) -> None:
