@@ -56,11 +56,12 @@ def emulate_npu(folder: Path) -> Iterator[None]:
         yield
 
 
-def run_cli(tree: Path, home: Path, *words: str, python: Path = PYTHON) -> None:
-    """Run a command of a tree's CLI, which must succeed."""
+def run_cli(tree: Path, home: Path, *words: str, python: Path = PYTHON) -> str:
+    """Run a command of a tree's CLI, which must succeed, and return its standard output."""
     command = [str(python), "-P", "-m", "api.cli", *words]
     done = subprocess.run(command, cwd=tree, env=build_environment(tree, home), capture_output=True, check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
+    return done.stdout.decode()
 
 
 @contextmanager

@@ -5,8 +5,10 @@ against its predecessor.
 """
 
 import json
+import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,7 +19,7 @@ from tests.fork_servers import SERVERS
 from tests.migrations import local_trainer
 from tests.migrations.keep import COMBINED, KEPT, NEW_MODEL, RECIPE, ROLLBACK, write_sources
 from tests.migrations.recorded import find_recorded, record
-from tests.migrations.releases import LATEST, build_environment, extract_release, select_pinned
+from tests.migrations.releases import LATEST, build_environment, extract_release, run_cli, select_pinned
 from tests.tiny_chat_model import write_model
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
@@ -84,14 +86,19 @@ def train_released(release, tmp_path_factory):
 
 @pytest.fixture
 def check_same_end(request, tmp_path_factory):
-    """A function that trains a program in this tree, and compares its result with the release's."""
+    """A function that trains a program in this tree, and compares its result with the release's.
 
-    def check(code: Path, changes: dict) -> None:
+    `create_released` returns the release's code folder, if that is not the same.
+    """
+
+    def check(code: Path, changes: dict, create_released: Callable[[], Path] | None = None) -> None:
         name = request.node.name
         folder = tmp_path_factory.mktemp("current")
         current = parse_result(ROOT, local_trainer.train(ROOT / code, changes, folder, SERVERS))
         if current != find_recorded(LATEST, name):  # also after an edit of the program or its data
-            released = request.getfixturevalue("train_released")(code, changes)
+            released = request.getfixturevalue("train_released")(
+                create_released() if create_released else code, changes
+            )
             record(LATEST, name, released)
             assert current == released
 
@@ -128,6 +135,35 @@ def test_released_recipe_ends_as_in_the_release(release, check_same_end, tmp_pat
 def test_current_recipe_ends_as_the_released_one(check_same_end, tmp_path):
     """Options whose defaults may change are set explicitly."""
     check_same_end(RECIPE.relative_to(ROOT), configure_recipe(tmp_path, pack=True, validation=0, length=256))
+
+
+def write_job_folder(tree: Path, folder: Path, words: list[str]) -> Path:
+    """Copy a tree's recipe, with the spec that its `muster finetune` creates."""
+    shutil.copytree(tree / RECIPE.relative_to(ROOT), folder)
+    output = run_cli(tree, folder.parent / "home", "finetune", *words, "--dry-run", "--json")
+    spec = json.loads(output)["spec"]
+    del spec["data"]
+    spec["params"]["data"] = str(RECIPE / "chats.jsonl")  # instead of the upload
+    (folder / "job.yaml").write_text(json.dumps(spec))
+    return folder
+
+
+@pytest.mark.sample(3, group="pinned programs")
+@pytest.mark.parametrize("options", ["--lora 2", "--lora 0"], ids=["lora", "full"])
+def test_a_finetune_without_the_kernels_repeats_the_releases(options, check_same_end, request, tmp_path):
+    """The upgrade notes promise this for the same command, so each tree chooses its own defaults."""
+    words = [str(write_model(tmp_path / "base")), str(RECIPE / "chats.jsonl"), "--steps", "4", *options.split()]
+    current = write_job_folder(ROOT, tmp_path / "current", [*words, "--kernels", "0"])
+    check_same_end(
+        current, {}, lambda: write_job_folder(request.getfixturevalue("release"), tmp_path / "released", words)
+    )
+
+
+@pytest.mark.sample(3, group="pinned programs")
+def test_a_job_that_cannot_use_its_kernels_runs_on_ranks_of_the_release(train_released, tmp_path):
+    """The controller keeps only the jobs that use the kernels off older hosts."""
+    changes = {"precision": {"compute": "fp16", "loss_scale": 1}, "execution": "eager", "steps": 1}
+    assert train_released(RECIPE, configure_recipe(tmp_path, kernels=1, validation=0) | changes)["steps"] == 1
 
 
 @pytest.mark.sample(1)
