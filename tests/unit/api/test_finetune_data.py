@@ -31,4 +31,4 @@ def test_the_cli_and_the_service_skip_the_same_lines(sdk, tmp_path, monkeypatch)
 @pytest.mark.parametrize("value", ["a", "a=", "a=b，c=d", "a=b,a=c"])
 def test_a_malformed_rename_is_refused(value):
     result = run_dry(f"base chats.jsonl --rename-columns {value}")
-    assert re.search(pattern("finetune_option", name="params.rename_columns"), result.output)
+    assert re.search(pattern("finetune_option", name="--rename-columns"), result.output)
