@@ -30,11 +30,13 @@
 #endif
 #define TILE_COLUMNS (TILE_VECTORS * WIDTH)
 #define LINE 64
-/* The terms between two prefetches. */
-#define GROUP 4
+/* The terms of one iteration. Longer loops are slower if another thread shares the core's instruction cache. */
+#define GROUP (48 / (TILE_ROWS * TILE_VECTORS))
 #define ROLLED _Pragma("clang loop unroll(disable)")
-/* The floats between the packed rows of a. The addition spreads them over the cache's sets. */
-#define PITCH (CHAIN + LINE / 4)
+/* A tile's rows of a are packed as a strip, with this many floats per term. Small offsets give short instructions. */
+#define STRIP 8
+/* The floats between the strips. The addition spreads them over the cache's sets. */
+#define PITCH (CHAIN * STRIP + LINE / 4)
 /* A smaller b is probably in the cache. */
 #define MIN_PREFETCHED (1 << 15)
 
@@ -43,10 +45,11 @@ typedef uint32_t Words __attribute__((ext_vector_type(WIDTH)));
 typedef uint16_t Halves __attribute__((ext_vector_type(WIDTH)));
 
 struct Scratch {
-    float block[(BLOCK_ROWS + WIDTH) * PITCH];
+    float block[BLOCK_ROWS / TILE_ROWS * PITCH];
     float panel[CHAIN * TILE_COLUMNS];
     float edge[TILE_ROWS * TILE_COLUMNS];
     long row_offsets[BLOCK_ROWS];
+    long tops[BLOCK_ROWS / TILE_ROWS + 1];
     long lines[CHAIN * (TILE_COLUMNS * 4 / LINE + 1)];
 };
 
@@ -95,38 +98,39 @@ INLINE Floats gather_widened(const char *from, long stride, long count, Type typ
     return widen(__builtin_bit_cast(Words, load(words)), type);
 }
 
-INLINE void transpose_square(Words *rows) {
-    UNROLL for (int size = 1; size < WIDTH; size *= 2) {
-        Words zipped[WIDTH];
-        UNROLL for (int i = 0; i < WIDTH / 2; i++) {
-            zipped[2 * i] = __builtin_shufflevector(rows[i], rows[i + WIDTH / 2], LOW_HALVES);
-            zipped[2 * i + 1] = __builtin_shufflevector(rows[i], rows[i + WIDTH / 2], HIGH_HALVES);
+/* Order the elements of `count` rows by columns. With WIDTH rows, that is a transposition. */
+INLINE void interleave(Words *rows, int count) {
+    UNROLL for (int size = 1; size < count; size *= 2) {
+        Words zipped[MAX(WIDTH, STRIP)];
+        UNROLL for (int i = 0; i < count / 2; i++) {
+            zipped[2 * i] = __builtin_shufflevector(rows[i], rows[i + count / 2], LOW_HALVES);
+            zipped[2 * i + 1] = __builtin_shufflevector(rows[i], rows[i + count / 2], HIGH_HALVES);
         }
-        UNROLL for (int i = 0; i < WIDTH; i++) rows[i] = zipped[i];
+        UNROLL for (int i = 0; i < count; i++) rows[i] = zipped[i];
     }
 }
 
 /* Pack up to WIDTH contiguous columns that fill at least one vector. The last vector may overlap the one before. */
-INLINE void pack_columns(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
+INLINE void pack_columns(float *out, Matrix x, long rows, long columns, Type type) {
     const long step = sizeof(Words) / get_item_size(type);
     for (long next = 0; next < rows; next += step) {
         const long row = MIN(next, rows - step);
         Words square[WIDTH];
         UNROLL for (int i = 0; i < WIDTH; i++)
             square[i] = __builtin_bit_cast(Words, load(move_to(x, row, MIN(i, columns - 1)).data));
-        transpose_square(square); /* a pair of 16-bit values moves as one word */
+        interleave(square, WIDTH); /* a pair of 16-bit values moves as one word */
         UNROLL for (int i = 0; i < WIDTH; i++) {
-            float *to = out + (row + i * step / WIDTH) * pitch;
+            float *to = out + (row + i * step / WIDTH) * TILE_COLUMNS;
             store(to, widen(square[i], type));
-            if (type != FLOAT32) store(to + pitch, widen(square[i] >> 16, type));
+            if (type != FLOAT32) store(to + TILE_COLUMNS, widen(square[i] >> 16, type));
         }
     }
 }
 
-INLINE void pack_type(float *out, long pitch, Matrix x, long rows, long columns, Type type) {
+INLINE void pack_type(float *out, Matrix x, long rows, long columns, Type type) {
     const long item = get_item_size(type);
     if (x.column_stride == item && columns >= WIDTH) {
-        for (long row = 0; row < rows; row++, out += pitch, x.data += x.row_stride) {
+        for (long row = 0; row < rows; row++, out += TILE_COLUMNS, x.data += x.row_stride) {
             long at = 0;
             for (; at + WIDTH <= columns; at += WIDTH) store(out + at, load_widened(x.data + at * item, type));
             if (at == columns) continue;
@@ -138,26 +142,61 @@ INLINE void pack_type(float *out, long pitch, Matrix x, long rows, long columns,
     for (long at = 0; at < columns; at += WIDTH) {
         const long count = MIN(WIDTH, columns - at);
         if (x.row_stride == item && rows * item >= (long)sizeof(Words))
-            pack_columns(out + at, pitch, move_to(x, 0, at), rows, count, type);
+            pack_columns(out + at, move_to(x, 0, at), rows, count, type);
         else
-            for (long row = 0; row < rows; row++)
-                store(out + row * pitch + at, gather_widened(move_to(x, row, at).data, x.column_stride, count, type));
+            for (long row = 0; row < rows; row++) {
+                Floats values = gather_widened(move_to(x, row, at).data, x.column_stride, count, type);
+                store(out + row * TILE_COLUMNS + at, values);
+            }
     }
 }
 
-/* Copy a matrix to rows of float32 that are `pitch` floats apart. It may write up to the end of a row's last vector. */
-INLINE void pack(float *out, long pitch, Matrix x, long rows, long columns) {
-    if (x.type == FLOAT32) pack_type(out, pitch, x, rows, columns, FLOAT32);
-    if (x.type == BFLOAT16) pack_type(out, pitch, x, rows, columns, BFLOAT16);
-    if (x.type == FLOAT16) pack_type(out, pitch, x, rows, columns, FLOAT16);
+/* Copy columns of b to a panel of float32. It may write up to the end of a row's last vector. */
+INLINE void pack_panel(float *out, Matrix x, long rows, long columns) {
+    if (x.type == FLOAT32) pack_type(out, x, rows, columns, FLOAT32);
+    if (x.type == BFLOAT16) pack_type(out, x, rows, columns, BFLOAT16);
+    if (x.type == FLOAT16) pack_type(out, x, rows, columns, FLOAT16);
+}
+
+/* Pack `count` rows of a, which begin at these offsets in bytes. The last one fills the rest of the strip. */
+static void pack_strip(float *out, Matrix a, const long *offsets, long count, long depth) {
+    const char *rows[STRIP];
+    UNROLL for (int i = 0; i < STRIP; i++) rows[i] = a.data + offsets[MIN(i, count - 1)];
+    if (a.column_stride != 4 || depth < WIDTH) {
+        for (long k = 0; k < depth; k++)
+            UNROLL for (int i = 0; i < STRIP; i++) COPY(out + k * STRIP + i, rows[i] + k * a.column_stride, 4);
+        return;
+    }
+    for (long next = 0; next < depth; next += WIDTH) {
+        const long k = MIN(next, depth - WIDTH);
+        Words terms[STRIP];
+        UNROLL for (int i = 0; i < STRIP; i++) terms[i] = __builtin_bit_cast(Words, load(rows[i] + 4 * k));
+        interleave(terms, STRIP);
+        COPY(out + k * STRIP, terms, sizeof terms);
+    }
+}
+
+/* Pack the strips of a block. `tops` has the first row of each, and then the number of rows. */
+static void pack_block(float *out, Matrix a, const long *selected, const long *tops, long tiles, long depth) {
+    long whole = 0; /* the strips that can be copied from a transposed matrix */
+    while (!selected && a.row_stride == 4 && whole < tiles && tops[whole] + STRIP <= tops[tiles]) whole++;
+    for (long k = 0; whole && k < depth; k++)
+        for (long i = 0; i < whole; i++) COPY(out + i * PITCH + k * STRIP, move_to(a, tops[i], k).data, 4 * STRIP);
+    for (long i = whole; i < tiles; i++) {
+        long offsets[STRIP];
+        for (long row = tops[i]; row < tops[i + 1]; row++)
+            offsets[row - tops[i]] = (selected ? selected[row] : row) * a.row_stride;
+        pack_strip(out + i * PITCH, a, offsets, tops[i + 1] - tops[i], depth);
+    }
 }
 
 INLINE void add_terms(Floats sums[][TILE_VECTORS], int rows, int vectors, const float **a, const float **b, int count) {
     UNROLL for (int k = 0; k < count; k++)
         UNROLL for (int i = 0; i < rows; i++)
             UNROLL for (int j = 0; j < vectors; j++)
-                sums[i][j] = FMA((Floats)(*a)[i * PITCH + k], load(*b + k * TILE_COLUMNS + j * WIDTH), sums[i][j]);
-    *a += count;
+                sums[i][j] = FMA((Floats)(*a)[k * STRIP + i], load(*b + k * TILE_COLUMNS + j * WIDTH), sums[i][j]);
+    __builtin_prefetch(*a + 24 * STRIP);
+    *a += count * STRIP;
     *b += count * TILE_COLUMNS;
 }
 
@@ -177,13 +216,13 @@ INLINE void compute_tile(const Tile *tile, int rows, int vectors) {
     const float *a = tile->a, *b = tile->b;
     float *c = tile->c;
     const long *offsets = tile->row_offsets;
-    const float *end = a + tile->depth, *last = end - tile->depth % GROUP;
+    const float *end = a + tile->depth * STRIP, *last = end - tile->depth % GROUP * STRIP;
     ROLLED for (long i = 0; i < MIN(rows, tile->depth / GROUP); i++) {
         UNROLL for (int j = 0; j < vectors * WIDTH; j += LINE / 4) __builtin_prefetch(c + offsets[i] + j, 1, 2);
         add_terms(sums, rows, vectors, &a, &b, GROUP);
     }
     Prefetch next = tile->next;
-    next.end = next.offset + MIN(next.end - next.offset, (last - a) / GROUP);
+    next.end = next.offset + MIN(next.end - next.offset, (last - a) / (GROUP * STRIP));
     ROLLED for (; next.offset < next.end; next.offset++) {
         __builtin_prefetch(next.base + *next.offset, 0, 2);
         add_terms(sums, rows, vectors, &a, &b, GROUP);
@@ -236,29 +275,25 @@ static long list_lines(long *offsets, Matrix b, long depth) {
 }
 
 /* Multiply the packed block of a by the same `depth` rows of b, one panel of columns at a time. */
-static void multiply_block(Scratch *scratch, long rows, long n, Matrix b, Tile first, int prefetches) {
+static void multiply_block(Scratch *scratch, long tiles, long n, Matrix b, Tile first, int prefetches) {
     const long lines = prefetches ? list_lines(scratch->lines, b, first.depth) : 0;
-    const long tiles = (rows + TILE_ROWS - 1) / TILE_ROWS;
-    /* The rows are divided evenly, because a short tile could not hide the latency of its additions. */
-    const long height = rows / tiles, taller = rows % tiles;
     const long share = (lines + tiles - 1) / tiles;
     for (long left = 0, columns; left < n; left += columns) {
         columns = MIN(TILE_COLUMNS, n - left);
         const int leaves_one_vector = n - left > TILE_COLUMNS && n - left <= TILE_COLUMNS + WIDTH;
         if (leaves_one_vector && TILE_VECTORS > 2) columns -= WIDTH; /* a tile of one vector waits for its loads */
-        pack(scratch->panel, TILE_COLUMNS, move_to(b, 0, left), first.depth, columns);
+        pack_panel(scratch->panel, move_to(b, 0, left), first.depth, columns);
         Tile tile = first;
         tile.next.base = (left + columns < n ? move_to(b, 0, left + columns) : move_to(b, first.depth, 0)).data;
-        for (long i = 0, top = 0; i < tiles; i++) {
-            long count = height + (i < taller);
-            tile.a = scratch->block + top * PITCH;
+        for (long i = 0; i < tiles; i++) {
+            const long top = scratch->tops[i], count = scratch->tops[i + 1] - top;
+            tile.a = scratch->block + i * PITCH;
             tile.c = first.c + left;
             tile.row_offsets = scratch->row_offsets + top;
             tile.next.offset = scratch->lines + MIN(i * share, lines);
             tile.next.end = scratch->lines + MIN((i + 1) * share, lines);
             if (columns % WIDTH) compute_edge_tile(&tile, count, columns, scratch->edge);
             else dispatch_tile(&tile, count, columns / WIDTH);
-            top += count;
         }
     }
 }
@@ -271,12 +306,15 @@ static void multiply_rows(Scratch *scratch, const long *selected, long m, long n
     for (long top = 0; top < m; top += height) {
         const long rows = MIN(height, m - top);
         for (long i = 0; i < rows; i++) scratch->row_offsets[i] = (selected ? selected[top + i] : top + i) * stride;
+        const long tiles = (rows + TILE_ROWS - 1) / TILE_ROWS;
+        /* The rows are divided evenly, because a short tile could not hide the latency of its additions. */
+        for (long i = 0; i <= tiles; i++) scratch->tops[i] = rows / tiles * i + MAX(0, i - tiles + rows % tiles);
+        const long *indexes = selected ? selected + top : 0;
         for (long front = 0; front < MAX(k, 1); front += CHAIN) {
             Tile first = {.b = scratch->panel, .c = c, .depth = MIN(CHAIN, k - front), .adds = adds || front};
-            if (!selected) pack_type(scratch->block, PITCH, move_to(a, top, front), rows, first.depth, FLOAT32);
-            for (long i = 0; selected && i < rows; i++)
-                pack_type(scratch->block + i * PITCH, PITCH, move_to(a, selected[top + i], front), 1, first.depth, FLOAT32);
-            multiply_block(scratch, rows, n, move_to(b, front, 0), first, n * k >= MIN_PREFETCHED);
+            Matrix block = move_to(a, selected ? 0 : top, front);
+            pack_block(scratch->block, block, indexes, scratch->tops, tiles, first.depth);
+            multiply_block(scratch, tiles, n, move_to(b, front, 0), first, n * k >= MIN_PREFETCHED);
         }
     }
 }
