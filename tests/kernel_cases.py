@@ -11,7 +11,7 @@ import numpy as np
 
 from workers.kernels.bindings import Attention, Kernels, Rows
 from workers.kernels.library import load_library
-from workers.kernels.series import compute_cos, compute_cos_sin, compute_power
+from workers.kernels.series import compute_cos, compute_cos_sin, compute_log, compute_power
 
 TOLERANCE = 3e-6
 """Of the largest error, relative to the largest value of a result."""
@@ -22,6 +22,8 @@ DIGESTS = {
     "normalize": "cdded910f398967a",
     "rotate": "8b8f428a7a1ced30",
     "gate": "33156a0db209463d",
+    "apply": "5305148a3f91f292",
+    "sample": "bc54c37061d333e1",
     "softmax": "f8a4c305d3055b2d",
     "update": "61f4035777706cd5",
 }
@@ -205,6 +207,37 @@ def gate(kernels, rng):
             yield gradients[1], d_y * x * share
 
 
+def apply(kernels, rng):
+    """Each element is compared at its own magnitude, because it may be a factor."""
+    for count, scale in (1, 1), (67, 4), (1001, 39):
+        x = draw(rng, count, scale=scale)
+        d_y = draw(rng, count)
+        powers = np.exp(x.astype(float))
+        shares = powers / (1 + powers)
+        for name, values, slopes in (
+            ("exp", powers, powers),
+            ("sigmoid", shares, shares / (1 + powers)),
+            ("softplus", np.log1p(powers), shares),
+        ):
+            y, d_x = (empty(count) for _ in range(2))
+            kernels.apply_function(name, x, y)
+            kernels.differentiate_function(name, x, d_y, d_x)
+            np.testing.assert_allclose([y, d_x], [values, d_y * slopes], TOLERANCE)
+            yield from ((y, values), (d_x, d_y * slopes))
+
+
+def sample(kernels, rng):
+    """The sampler's logarithm, and the sums of NumPy on which it and the advantages rely."""
+    values = np.ldexp(rng.random(1001), rng.integers(-60, 60, 1001))
+    np.testing.assert_allclose(compute_log(values), np.log(values), 1e-15)
+    yield compute_log(values), np.log(values)
+    weights = np.abs(draw(rng, 3, 50_001))
+    starts = np.arange(0, 50_001, 224)
+    yield np.add.reduceat(weights, starts, 1), np.add.reduceat(weights.astype(float), starts, 1)
+    for terms in weights, rng.random((3, 1001)):
+        yield terms.sum(1), terms.astype(float).sum(1)
+
+
 def softmax(kernels, rng):
     for rows, width, scale in (1, 1, 1), (3, 15, 90), (2, 577, 5), (2, 50_001, 12):
         logits = draw(rng, rows, width, scale=scale)
@@ -232,7 +265,9 @@ def update(kernels, rng):
         yield from zip(state, (weight, mean, square), strict=True)
 
 
-CASES = {case.__name__: case for case in (multiply, attend, recur, normalize, rotate, gate, softmax, update)}
+CASES = {
+    case.__name__: case for case in (multiply, attend, recur, normalize, rotate, gate, apply, sample, softmax, update)
+}
 
 
 def check_case(name, kernels):

@@ -28,13 +28,15 @@ SIGNATURES = {
     "matmul": (15, 0),
     "attend": (17, 1),
     "count_delta_rule_floats": (3, 0),
-    "delta_rule": (5, 0),
+    "delta_rule": (6, 0),
     "differentiate_delta_rule": (6, 0),
     "rms_norm": (5, 1),
     "differentiate_rms_norm": (7, 1),
     "rotate": (9, 1),
     "gate": (4, 2),
     "differentiate_gate": (6, 2),
+    "apply_function": (4, 0),
+    "differentiate_function": (5, 0),
     "softmax": (5, 0),
     "repeat_softmax": (6, 0),
     "adamw": (5, 5),
@@ -42,6 +44,8 @@ SIGNATURES = {
 """Each function takes this many integers or pointers, and then this many floats."""
 WEIGHT_TYPES = {"float32": 0, "bfloat16": 1, "uint16": 1, "float16": 2}
 """The values of `Type` in matmul.h. NumPy knows bfloat16 only after MindSpore is imported, so uint16 stands for it."""
+FUNCTIONS = {"exp": 0, "sigmoid": 1, "softplus": 2}
+"""The values of `Function` in rows.c."""
 CHAIN = 576
 """See arithmetic.h."""
 MIN_THREAD_PRODUCTS = 1 << 23
@@ -123,9 +127,14 @@ class Kernels:
             gradient.fill(0)
         self._run_attention(attention, inputs, addresses)
 
-    def run_delta_rule(self, inputs: Sequence[Array], out: Array) -> None:
-        """Write the outputs for queries, keys and values of the shape (samples, length, heads, size), α and β."""
-        self._run_delta_rule(self._library.delta_rule, inputs, get_output(out, inputs[2].shape, *inputs))
+    def run_delta_rule(self, inputs: Sequence[Array], out: Array, states: Array | None = None) -> None:
+        """Write the outputs for queries, keys and values of the shape (samples, length, heads, size), α and β.
+
+        The rule starts from `states`, of the shape (samples, heads, key size, value size), and updates them.
+        """
+        shape = (*out.shape[::2], *inputs[0].shape[3:], *out.shape[3:])
+        kept = 0 if states is None else get_output(states, shape, out, *inputs)
+        self._run_delta_rule(self._library.delta_rule, inputs, get_output(out, inputs[2].shape, *inputs), kept)
 
     def differentiate_delta_rule(self, inputs: Sequence[Array], d_out: Array, gradients: Sequence[Array]) -> None:
         """Write the gradient of each input."""
@@ -177,6 +186,15 @@ class Kernels:
         inputs = gate, up, d_out
         outputs = get_output(d_gate, gate.shape, *inputs), get_output(d_up, gate.shape, d_gate, *inputs)
         self._library.differentiate_gate(gate.size, *(get_input(x, gate.shape) for x in inputs), *outputs, *factors)
+
+    def apply_function(self, name: str, x: Array, out: Array) -> None:
+        """Apply one of FUNCTIONS to each element."""
+        self._library.apply_function(x.size, FUNCTIONS[name], get_input(x, x.shape), get_output(out, x.shape, x))
+
+    def differentiate_function(self, name: str, x: Array, d_out: Array, d_x: Array) -> None:
+        """Write the gradient of `x`."""
+        inputs = get_input(x, x.shape), get_input(d_out, x.shape)
+        self._library.differentiate_function(x.size, FUNCTIONS[name], *inputs, get_output(d_x, x.shape, x, d_out))
 
     def softmax(self, x: Array) -> Array:
         """Replace each row by its softmax. Return three rows: the logsumexps, maxima and normalizing factors."""

@@ -42,6 +42,24 @@ def test_a_decoded_token_has_the_attention_output_of_training(window):
         assert single.tobytes() == whole[token].tobytes(), token
 
 
+def test_the_delta_rule_continues_from_its_states_with_the_outputs_of_training():
+    kernels = Kernels(load_library())
+    rng = np.random.default_rng(0)
+    inputs = *draw(rng, 2, 2, 7, 2, 3), draw(rng, 2, 7, 4, 5), *np.abs(draw(rng, 2, 2, 7, 4))
+    kernels.run_delta_rule(inputs, whole := empty(2, 7, 4, 5))
+    states = np.zeros((2, 4, 3, 5), np.float32)
+    for tokens in slice(0, 3), slice(3, 4), slice(4, 6), slice(6, 7):
+        kernels.run_delta_rule([x[:, tokens].copy() for x in inputs], part := empty(*whole[:, tokens].shape), states)
+        assert part.tobytes() == whole[:, tokens].tobytes(), tokens
+
+
+@pytest.mark.parametrize(("name", "limit"), [("exp", np.inf), ("sigmoid", 1), ("softplus", np.inf)])
+def test_functions_reach_their_limits_and_keep_a_nan(name, limit):
+    x = np.array([-np.inf, -41, np.inf, np.nan], np.float32)
+    Kernels(load_library()).apply_function(name, x, y := empty(4))
+    np.testing.assert_array_equal(y, [0, 0, limit, np.nan])
+
+
 def test_values_that_are_not_finite_reach_the_results():
     kernels = Kernels(load_library())
     halves = np.array([[np.inf, -np.inf, np.nan, 65504, 6e-8]], np.float16)
@@ -73,6 +91,11 @@ BAD_CALLS = {
     "read-only output": lambda k: k.gate(empty(2), empty(2), (1, 0), np.frombuffer(bytes(8), np.float32)),
     "strided input": lambda k: k.gate(empty(4)[::2], empty(2), (1, 0), empty(2)),
     "short gate": lambda k: k.run_delta_rule([*empty(3, 1, 2, 1, 4), *empty(2, 1, 1, 1)], empty(1, 2, 1, 4)),
+    "short states": lambda k: k.run_delta_rule(
+        [*empty(3, 1, 2, 1, 4), *empty(2, 1, 2, 1)], empty(1, 2, 1, 4), empty(1, 1, 3, 4)
+    ),
+    "short result": lambda k: k.apply_function("exp", empty(3), empty(2)),
+    "short gradient": lambda k: k.differentiate_function("exp", empty(3), empty(2), empty(3)),
     "short weight": lambda k: k.rms_norm(empty(2, 3), empty(2), 1.0, empty(2, 3)),
     "short moment": lambda k: k.adamw((empty(3), empty(3), empty(2)), empty(3), (1, 1, 1, 1, 1)),
     "short column": lambda k: k.repeat_softmax(empty(2, 3), empty(2), empty(1)),

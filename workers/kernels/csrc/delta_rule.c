@@ -1,6 +1,6 @@
 /* The gated delta rule in its recurrent form: S <- alpha S + beta k^T (v - alpha k S), with the output q S.
  *
- * Each head of each sample starts with S = 0. Sums over the rows of S ascend.
+ * Each head of each sample starts with S = 0, except in decoding. Sums over the rows of S ascend.
  */
 #include "arithmetic.h"
 
@@ -77,7 +77,9 @@ EXPORT long count_delta_rule_floats(long length, long key_size, long value_size)
     return (SPAN + 3 + length / SPAN) * key_size * value_size + SPAN * value_size;
 }
 
-EXPORT void delta_rule(float *memory, long tokens, const Shape *sizes, const Operands *inputs, float *outputs) {
+/* `states` is null, or has the first S of each sample and head, and gets the last. */
+EXPORT void delta_rule(float *memory, long tokens, const Shape *sizes, const Operands *inputs, float *outputs,
+                       float *states) {
     USE_IEEE_MODE;
     const Shape shape = *sizes;
     const long cells = shape.key_size * shape.value_size;
@@ -85,8 +87,11 @@ EXPORT void delta_rule(float *memory, long tokens, const Shape *sizes, const Ope
         for (long token = 0; token < tokens; token++) {
             float *state = memory + token % 2 * cells, *next = memory + (token + 1) % 2 * cells;
             Operands x = select_head(*inputs, shape, token, head);
-            if (token % shape.length == 0) clear(state, cells);
-            advance(state, next, memory + 2 * cells, x, shape);
+            float *kept = states ? states + (token / shape.length * shape.heads + head) * cells : 0;
+            const int is_first = token % shape.length == 0, is_last = (token + 1) % shape.length == 0;
+            if (is_first && !kept) clear(state, cells);
+            advance(is_first && kept ? kept : state, next, memory + 2 * cells, x, shape);
+            if (is_last && kept) COPY(kept, next, sizeof(float) * cells);
             multiply_state(outputs + (token * shape.heads + head) * shape.value_size, x.queries, next, shape);
         }
 }

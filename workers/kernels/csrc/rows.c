@@ -70,13 +70,42 @@ EXPORT void differentiate_gate(long n, const float *restrict g, const float *res
     }
 }
 
+/* Return log((1 + z) / (1 - z)) for |z| <= 1/3. */
+INLINE double twice_atanh(double z) {
+    double series = 0;
+    UNROLL for (int power = 15; power > 0; power -= 2) series = series * z * z + 1.0 / power;
+    return 2 * z * series;
+}
+
 /* Return log(x) for x >= 1, as n log(2) + 2 atanh(z). */
 static double logarithm(double x) {
     int halvings = 0;
     for (; x > 1.4 && halvings < 128; halvings++) x /= 2;
-    double z = (x - 1) / (x + 1), series = 0;
-    for (int power = 15; power > 0; power -= 2) series = series * z * z + 1.0 / power;
-    return 2 * z * series + halvings * 0.6931471805599453;
+    return twice_atanh((x - 1) / (x + 1)) + halvings * 0.6931471805599453;
+}
+
+typedef enum { EXP, SIGMOID, SOFTPLUS } Function;
+
+INLINE float exponential_or_infinity(float x) { return x > 88 ? __builtin_inff() : exponential(x); }
+
+INLINE float softplus(float x) {
+    double small = exponential(-__builtin_fabsf(x));
+    return (x < 0 ? 0 : x) + twice_atanh(small / (2 + small));
+}
+
+EXPORT void apply_function(long n, long function, const float *restrict x, float *restrict y) {
+    USE_IEEE_MODE;
+    if (function == EXP) for (long i = 0; i < n; i++) y[i] = exponential_or_infinity(x[i]);
+    if (function == SIGMOID) for (long i = 0; i < n; i++) y[i] = sigmoid(x[i]);
+    if (function == SOFTPLUS) for (long i = 0; i < n; i++) y[i] = softplus(x[i]);
+}
+
+EXPORT void differentiate_function(long n, long function, const float *restrict x, const float *restrict d_y,
+                                   float *restrict d_x) {
+    USE_IEEE_MODE;
+    if (function == EXP) for (long i = 0; i < n; i++) d_x[i] = d_y[i] * exponential_or_infinity(x[i]);
+    if (function == SIGMOID) for (long i = 0; i < n; i++) d_x[i] = d_y[i] * (sigmoid(x[i]) * sigmoid(-x[i]));
+    if (function == SOFTPLUS) for (long i = 0; i < n; i++) d_x[i] = d_y[i] * sigmoid(x[i]);
 }
 
 /* Replace each row by its softmax. The rows are `stride` floats apart. `statistics` gets all logsumexps, then all

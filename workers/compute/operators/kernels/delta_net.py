@@ -66,12 +66,16 @@ class Convolution(Operation):
 
 
 class DeltaRule(Operation):
-    """Its inputs are those of `Kernels.run_delta_rule`."""
+    """Its inputs are those of `Kernels.run_delta_rule`. Only decoding has `states`."""
+
+    def __init__(self, kernels: Kernels, states: Array | None) -> None:
+        super().__init__(kernels)
+        self._states = states
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
         """See Operation.forward."""
         outputs, memory = allocate(inputs[2].shape, inputs[0])
-        self.kernels.run_delta_rule([*map(read, inputs)], memory)
+        self.kernels.run_delta_rule([*map(read, inputs)], memory, self._states)
         return outputs, inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:

@@ -9,10 +9,11 @@ from mindspore import Parameter, Tensor
 
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import GateFactors, Kernels
-from workers.kernels.series import compute_cos_sin
+from workers.kernels.series import compute_cos_sin, compute_log
 
 from . import products
 from .delta_net import Convolution, DeltaRule, SplitHeads
+from .functions import Elementwise, Resize, Softmax
 from .head import Logits, LogSumExp, Lookup, Total
 from .layers import Add, Gate, Heads, ResidualNorm, RMSNorm
 from .tape import Value, read
@@ -26,6 +27,7 @@ class KernelOperators:
     """Stored jobs bundle a recipe that calls these methods, so their arguments and results must not change."""
 
     Projection = products.Projection
+    compute_log = staticmethod(compute_log)
 
     def __init__(self, kernels: Kernels) -> None:
         self.kernels = kernels
@@ -75,9 +77,9 @@ class KernelOperators:
         """Return SiLU of DeltaNet's causal convolution."""
         return Convolution(self.kernels, weight, read(positions)).apply(x, weight)
 
-    def run_delta_rule(self, *inputs: Tensor) -> Tensor:
+    def run_delta_rule(self, *inputs: Value, states: Array | None = None) -> Value:
         """See Kernels.run_delta_rule."""
-        return DeltaRule(self.kernels).apply(*inputs)
+        return DeltaRule(self.kernels, states).apply(*inputs)
 
     def look_up(self, table: Parameter, rows: Tensor) -> Tensor:
         """Return rows of an embedding table."""
@@ -88,6 +90,22 @@ class KernelOperators:
         labels = np.where(read(counted), read(rows), -1).ravel()
         columns = Logits(self.kernels, table, labels).apply(hidden, table)
         return columns[:, :1], columns[:, 1:]
+
+    def apply_function(self, name: str, x: Value) -> Value:
+        """Return the exp, sigmoid or softplus of each element."""
+        return Elementwise(self.kernels, name).apply(x)
+
+    def softmax(self, x: Value) -> Value:
+        """Return the softmax of each row."""
+        return Softmax(self.kernels).apply(x)
+
+    def sum_axis(self, x: Value, axis: int) -> Value:
+        """Return the sums along an axis, which is kept."""
+        return Resize(self.kernels, axis, 1).apply(x)
+
+    def repeat_axis(self, x: Value, axis: int, count: int) -> Value:
+        """Repeat an axis of size 1. The gradient of a broadcast or a tile would be a sum of MindSpore."""
+        return Resize(self.kernels, axis, count).apply(x)
 
     def logsumexp(self, x: Tensor) -> Tensor:
         """Return a column with the logsumexp of each row."""
