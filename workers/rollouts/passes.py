@@ -32,7 +32,7 @@ from workers.data.rollouts import Policy, Rollouts
 from workers.inference.views import CellView, Form, Runner
 from workers.numerics.state import Array
 from workers.rollouts.host_products import multiply, read_weight
-from workers.rollouts.sampler import Choices, Noise, choose_tokens, draw_noise, sample_partition
+from workers.rollouts.sampler import NUMPY, Choices, KernelFunctions, Noise, choose_tokens, draw_noise, sample_partition
 
 DECODING = -2
 """The micro-batch index of these passes in transfers between stages."""
@@ -46,6 +46,7 @@ class PolicyRunner(Runner):
     def __init__(self, engine: Step, executor: BlockExecutor, rollouts: Rollouts, poll: Callable[[], None]) -> None:
         self._is_on_cpu = is_cpu_target()
         self._kernels: KernelOperators | None = rollouts.policy.head.cpu_kernels
+        self._functions = NUMPY if self._kernels is None else KernelFunctions(self._kernels.kernels)
         own: dict[type, Form] = {Sum: self._add_partitions, LogitsPartition: self._sample_partition}
         if not self._is_on_cpu:
             own |= {LogitsPartition: self._sample_on_device, GroupedLinear: _multiply_groups}
@@ -70,11 +71,11 @@ class PolicyRunner(Runner):
         """See SampleNext in decoding.py."""
         self._poll()
         cache.advance(ids.shape[1])
-        noise = draw_noise(generators, self._sizes)
+        noise = draw_noise(generators, self._sizes, self._functions)
         forward = partial(self._run_policy, ids, cache, noise)
         with running_eagerly(records=False), np.errstate(all="ignore"):  # training reports values that are not finite
             result = self._run_stages(forward)
-            return choose_tokens(self._share_result(result), noise, self._sizes)
+            return choose_tokens(self._share_result(result), noise, self._sizes, self._functions)
 
     def select_function(self, cell: nn.Cell, view: CellView) -> Callable[..., Any]:
         """See Runner.select_function."""
@@ -154,7 +155,7 @@ class PolicyRunner(Runner):
         if self._kernels is None:
             return sample_partition(multiply(hidden, table), noise)
         [logits] = self._kernels.project(hidden, self._kernels.Projection(table))
-        result = sample_partition(logits, noise)
+        result = sample_partition(logits, noise, self._functions)
         result[2] = self._kernels.kernels.softmax(logits)[0]  # the logsumexp that training computes
         return result
 

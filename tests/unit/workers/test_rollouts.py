@@ -8,12 +8,14 @@ import pytest
 from tests.unit.workers.token_frequencies import MIN_P_VALUE, compare_frequencies, sample_rows
 from workers.common.errors import ProgramError
 from workers.data.rollouts import choose_batch_size, create_rollouts
+from workers.kernels.bindings import Kernels
+from workers.kernels.library import load_library
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives.advantages import assess_rewards
 from workers.recipes.finetune.objectives.on_policy import list_lengths
 from workers.recipes.finetune.settings import read_params
 from workers.rollouts.decoding import decode_batch
-from workers.rollouts.sampler import Choices
+from workers.rollouts.sampler import Choices, KernelFunctions
 
 GRPO = {"objective": "grpo", "model": "m", "data": "d", "reward": ["a.py:f", "b.py:f"], "group_size": 3}
 STOP = 9
@@ -34,6 +36,17 @@ def test_each_row_gets_its_own_log_probability_and_entropy_and_never_an_impossib
     assert choices.tokens.max() < 10
     np.testing.assert_allclose(choices.log_probabilities, expected[np.arange(200), choices.tokens], atol=2e-6)
     np.testing.assert_allclose(choices.entropies, -(np.exp(expected) * expected).sum(1), atol=1e-5)
+
+
+@pytest.mark.parametrize("sizes", [[50], [1, 30, 19]], ids=str)
+def test_the_functions_of_the_kernels_sample_what_those_of_numpy_do(sizes):
+    logits = np.random.default_rng(1).standard_normal((200, 50), np.float32) * 3
+    logits[:, 5:20] -= 50  # whole buckets get a mass of zero
+    found = sample_rows(logits, sizes, 200, KernelFunctions(Kernels(load_library())))
+    expected = sample_rows(logits, sizes, 200)
+    np.testing.assert_array_equal(found.tokens, expected.tokens)
+    np.testing.assert_allclose(found.log_probabilities, expected.log_probabilities, atol=2e-6)
+    np.testing.assert_allclose(found.entropies, expected.entropies, atol=1e-5)
 
 
 class SumCache:
