@@ -36,10 +36,11 @@ def read_float32(folder):
     return arrays
 
 
-def test_gradients_match_pytorch_and_exports_have_only_the_student(tmp_path):
+@pytest.mark.parametrize("params", [{}, {"kernels": 1}], ids=["plain", "kernels"])
+def test_gradients_match_pytorch_and_exports_have_only_the_student(tmp_path, params):
     spec, completions = describe_fixed_step(tmp_path)
     (tmp_path / "completions.json").write_text(json.dumps(completions))
-    spec["params"] |= {"completions": str(tmp_path / "completions.json"), "rates": RATES[1:]}
+    spec["params"] |= params | {"completions": str(tmp_path / "completions.json"), "rates": RATES[1:]}
     run = train(ROOT / "tests/programs/fixed_completions", 1, tmp_path, **spec)
     expected = load_file(FIXTURE)
     assert list_values(run, "loss") == pytest.approx(expected["kl"], rel=TOLERANCE)

@@ -52,6 +52,10 @@ def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path, layout):
     assert parallel.result.weights_sha256 == single.result.weights_sha256
 
 
+def test_the_cpu_kernels_match_trl(tmp_path):
+    assert_matches_trl(train_pairs(tmp_path, "qwen3", params={"kernels": 1}), "qwen3")
+
+
 def test_full_training_matches_trl_and_exports_only_the_policy(tmp_path):
     assert_matches_trl(train_pairs(tmp_path, "llama", params={"parts": 1}), "llama")
     write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))

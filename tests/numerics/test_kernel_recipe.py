@@ -11,9 +11,9 @@ from tests.numerics.finetune import grpo_gradients as gradients
 from tests.numerics.finetune import rollouts
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
 from tests.numerics.forked import run_module
-from tests.numerics.kernel_jobs import HASHES, WIDE, describe_job, pause_job, resume_job, train_job
+from tests.numerics.kernel_jobs import HASHES, JOINT, WIDE, describe_job, pause_job, resume_job, train_job
 from tests.numerics.recipe_runs import measure_errors, start_reference, train_with_disruptions
-from tests.numerics.rollout_runs import LAYOUTS, MAX_MISMATCH, run_undisturbed
+from tests.numerics.rollout_runs import LAYOUTS, run_undisturbed
 from tests.numerics.runs import train
 from tests.sampling import draw_seeds, session_seed
 from workers.common.messages.reason import kinds_in
@@ -47,6 +47,8 @@ import sys
 if "conformance" in sys.argv[0]:
     sys.modules["workers.compute.operators.kernels.operators"] = None
 """
+OLD_CPU = {"ONEDNN_MAX_CPU_ISA": "SSE41", "OPENBLAS_CORETYPE": "Nehalem"}
+OLD_CPU |= {"NPY_DISABLE_CPU_FEATURES": "AVX2 FMA3 AVX512F AVX512CD AVX512_SKX"}
 ONLY_BLOCKS = "\nfrom workers.conformance import budget\nbudget.MAX_PASS_BYTES = 0\n"
 
 
@@ -84,7 +86,7 @@ def test_many_draws_match_transformers(reference, tmp_path, seed):
     check_draw(reference, seed, tmp_path)
 
 
-@pytest.mark.parametrize("name", HASHES)
+@pytest.mark.parametrize("name", JOINT)
 def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_hash(tmp_path, name):
     code = extend_recipe(tmp_path, LOG_JOINT_PASSES.format(path=str(log := tmp_path / "passes")))
     joint = train_job(name, tmp_path / "joint", code=code)
@@ -98,6 +100,16 @@ def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_ha
     assert (separate.result.weights_sha256, separate.result.ledger) == (HASHES[name], joint.result.ledger)
     assert list_values(separate, "loss") == list_values(joint, "loss")
     assert separate.reports[0].probe == joint.reports[0].probe
+
+
+@pytest.mark.parametrize("name", [name for name in HASHES if name not in JOINT])
+def test_other_objectives_and_layers_give_the_recorded_hash_without_vector_instructions(tmp_path, name):
+    """The hashes were recorded with AVX-512, so this fails for a function of oneDNN or NumPy."""
+    code = extend_recipe(tmp_path, LOG_JOINT_PASSES.format(path=str(log := tmp_path / "passes")))
+    run = train_job(name, tmp_path, code=code, environment=OLD_CPU | {KERNEL_TARGET_VARIABLE: list_targets()[-1]})
+    assert run.result.weights_sha256 == HASHES[name]
+    assert run.reports[0].numeric_class["device"] == "CPU of any model"
+    assert not log.exists()
 
 
 @pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])
@@ -158,15 +170,12 @@ def test_grpo_gradients_match_trl(tmp_path, case, monkeypatch):
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("model", rollouts.FAMILIES)
-def test_the_sampler_has_exactly_the_probabilities_of_training_in_dense_attention_models(tmp_path, model):
+def test_the_sampler_has_exactly_the_probabilities_of_training(tmp_path, model):
     prompts = [[{"role": "user", "content": "a long one? " * 25}], *rollouts.PROMPTS[:3]]
     params = {"kernels": 1, "max_completion_length": 30, "config": {"max_position_embeddings": 512}}
     params |= {"lora": 3, "lora_targets": "all-linear"} if rollouts.FAMILIES.index(model) % 2 else {}
     run = train(RECIPE, 1, tmp_path, **rollouts.describe_job(tmp_path, model, params, prompts, steps=2))
-    first, second = list_values(run, "sampler_mismatch")
-    has_other_operators = "moe" in model or model.startswith(("qwen3_5", "deepseek"))  # routers and DeltaNet
-    assert max(first, second) <= (MAX_MISMATCH if has_other_operators else 0)
-    assert run.reports[0].numeric_class["device"] != "CPU of any model", "the sampler and the loss use NumPy"
+    assert list_values(run, "sampler_mismatch") == [0, 0]
 
 
 @pytest.mark.sample(1)

@@ -10,7 +10,7 @@ from . import pretraining
 from .models import expand_overrides, read_config, read_teacher_config
 from .models.backend import Backend
 from .models.backends import select_backend
-from .models.backends.kernels import count_joint_tokens, is_cpu_independent
+from .models.backends.kernels import count_joint_tokens
 from .models.config import PREDICTION_LAYERS, Config, select_prediction_weight
 from .models.family import Family
 from .models.flops import count_flops_per_token
@@ -75,8 +75,7 @@ def build(ctx: "Context") -> Any:
 
 def declare_invariances(ctx: "Context", config: Config, params: Params) -> None:
     """Tell Muster what cannot change the results of the CPU kernels."""
-    if is_cpu_independent(config, params):
-        ctx._declare_cpu_independent()
+    ctx._declare_cpu_independent()
     if tokens := count_joint_tokens(config, params):
         ctx._allow_joint_passes(PADDING, tokens)
 
@@ -192,4 +191,6 @@ def create_model(family: Family, root: Scope) -> Model:
     head = table if root.config.tie_word_embeddings else root.create_table("lm_head")
     create_network = partial(family.create_network, root, table)
     select_decoding = partial(root.backend.select_decoding, root.config, root.params)
-    return Model(create_network, head, lambda: create_model(family, root.as_reference()), select_decoding)
+    return Model(
+        create_network, head, lambda: create_model(family, root.as_reference()), select_decoding, root.backend.functions
+    )

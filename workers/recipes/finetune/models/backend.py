@@ -8,6 +8,7 @@ from mindspore import Parameter, Tensor, nn
 
 from ..settings import Params
 from .config import Config, ExpertsConfig
+from .functions import PLAIN
 from .layers import MLP, Attention, Normalize, RotaryTables
 from .linear import Linear, LoRA
 from .rope_tables import create_rotary_tables
@@ -28,6 +29,8 @@ class Backend(ABC):
     """Whether the layers run uncompiled."""
     library: Any
     """`mindspore.ops` or `mindspore.mint`, for the functions that both have, such as `cat` and `split`."""
+    functions: Any = PLAIN
+    """The `Functions` of routers, gates and losses."""
     attention_class = Attention
     mlp_class = MLP
     layer_class: Any = None
@@ -85,9 +88,8 @@ class Backend(ABC):
     def mark_tokens(positions: Tensor) -> Tensor:
         """See `mark_tokens` in experts.py."""
 
-    @staticmethod
     @abstractmethod
-    def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
+    def measure_load(self, choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
         """See `measure_load` in experts.py."""
 
     @staticmethod

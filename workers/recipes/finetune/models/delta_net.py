@@ -229,5 +229,5 @@ def create_gates(scope: Scope, heads: Any) -> list[Gates]:
     # Pretraining draws them as transformers does. Fine-tuning from scratch keeps its released values.
     spread = scope.create_generator("A_log").uniform if scope.params.is_pretraining else np.linspace
     rates = np.split(spread(0.01, 16, heads.sum()).astype(np.float32), heads.cumsum()[:-1])
-    a_log = scope.create_weight("A_log", list(map(np.log, rates)))
+    a_log = scope.create_weight("A_log", list(map(scope.backend.functions.log_array, rates)))
     return list(map(Gates, a_proj, b_proj, a_log, scope.create_weight("dt_bias", list(map(np.ones_like, rates)))))

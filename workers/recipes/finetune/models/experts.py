@@ -15,8 +15,9 @@ import numpy as np
 from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
 
 from .config import ExpertsConfig
+from .functions import PLAIN, Functions
 from .linear import Linear
-from .operators import broadcast, cast, softmax
+from .operators import cast
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp
 from .sigmoid_routing import SigmoidRouter
 
@@ -52,22 +53,28 @@ def create_router(scope: Scope, config: ExpertsConfig) -> nn.Cell:
     if config.routing:
         return SigmoidRouter(scope.enter("gate"), config, config.routing)
     [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
-    return Router(gate, scope.backend.create_selector(config), config.normalizes)
+    return Router(gate, scope.backend.create_selector(config), config.normalizes, scope.backend.functions)
 
 
 class Router(nn.Cell):  # type: ignore[misc]
     """Returns the weights and numbers of each token's experts, and all probabilities."""
 
-    def __init__(self, gate: Linear, select: Callable[[Tensor], Tensors], normalizes: bool) -> None:
+    def __init__(
+        self, gate: Linear, select: Callable[[Tensor], Tensors], normalizes: bool, functions: Functions
+    ) -> None:
         super().__init__()
         self.gate = gate
         self.select = select
         self.normalizes = normalizes
+        self.functions = functions
 
     def construct(self, x: Tensor, is_token: Tensor = None) -> Tensors:
-        probabilities = softmax(cast(self.gate(x, ()), float32))
+        functions = self.functions
+        probabilities = functions.softmax(cast(self.gate(x, ()), float32))
         weights, choices = self.select(probabilities)
-        return weights / weights.sum(1, keepdims=True) if self.normalizes else weights, choices, probabilities
+        if self.normalizes:
+            weights = functions.divide_rows(weights, functions.sum(weights, 1, keepdims=True))
+        return weights, choices, probabilities
 
 
 def select_top(top_k: int, probabilities: Tensor) -> Tensors:
@@ -87,12 +94,13 @@ def mark_tokens(positions: Tensor) -> Tensor:
     return cast(positions + following > 0, float32).reshape(-1, 1)
 
 
-def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
+def measure_load(choices: Tensor, probabilities: Tensor, is_token: Tensor, functions: Functions = PLAIN) -> Tensor:
     """Return two rows: the fraction of the tokens that chose each expert, and its mean probability."""
     flags = is_token.asnumpy()
     shares = flags / max(1, np.count_nonzero(flags))
     fractions = np.bincount(choices.asnumpy().ravel(), shares.repeat(choices.shape[1]), probabilities.shape[1])
-    return ops.stack((from_numpy(fractions.astype(np.float32)), scale_rows(probabilities, from_numpy(shares)).sum(0)))
+    means = functions.sum(functions.scale_rows(probabilities, from_numpy(shares)), 0)
+    return ops.stack((from_numpy(fractions.astype(np.float32)), means))
 
 
 def create_partition(scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> nn.Cell:
@@ -106,13 +114,14 @@ def create_partition(scope: Scope, weights: Mapping[str, Sequence[Parameter]], s
 class ExpertPartition(nn.Cell):  # type: ignore[misc]
     """Returns the terms of the weighted sum that the experts in `span` contribute. Each is a gated MLP."""
 
-    def __init__(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range) -> None:
+    def __init__(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, functions: Functions = PLAIN) -> None:
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = projections
         self.first = span.start
         self.count = len(span)
         self.glu = glu
         self.move = MoveRows()
+        self.scale_rows = functions.scale_rows
 
     def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
         sizes, sources, rows = sort_choices(choices.asnumpy().ravel() - self.first, self.count)
@@ -121,7 +130,7 @@ class ExpertPartition(nn.Cell):  # type: ignore[misc]
         x = self.move(x, tokens, by_token)
         weights = self.move(weights.reshape(-1, 1), to_indexes([sources]), to_indexes([rows]))
         # The hidden units are weighted, because they are fewer than the outputs.
-        hidden = scale_rows(self.glu(self.gate_proj(x, sizes), self.up_proj(x, sizes)), weights)
+        hidden = self.scale_rows(self.glu(self.gate_proj(x, sizes), self.up_proj(x, sizes)), weights)
         return self.move(self.down_proj(hidden, sizes), by_token, tokens)
 
 
@@ -167,11 +176,6 @@ def to_indexes(arrays: Any) -> Tensors:
     return tuple(from_numpy(each.astype(np.int32)) for each in arrays)
 
 
-def scale_rows(x: Tensor, column: Tensor) -> Tensor:
-    """Multiply each row by its factor."""
-    return x * broadcast(column, (1, x.shape[1]))
-
-
 class ExpertLinear(nn.Cell):  # type: ignore[misc]
     """One projection of the experts in `span`, each with its own LoRA adapter if the projection is a target."""
 
@@ -210,9 +214,11 @@ class SharedExpert(nn.Cell):  # type: ignore[misc]
         super().__init__()
         self.mlp = create_mlp(scope.enter("shared_expert"), width)
         self.gate = TensorParallel(scope, scope.create_linear("shared_expert_gate", [1], COLUMN_PARALLEL))
+        self.sigmoid = scope.backend.functions.sigmoid
+        self.scale_rows = scope.backend.functions.scale_rows
 
     def construct(self, x: Tensor) -> Tensor:
-        return scale_rows(self.mlp(x), ops.sigmoid(self.gate(x)))
+        return self.scale_rows(self.mlp(x), self.sigmoid(self.gate(x)))
 
 
 def create_expert_weights(scope: Scope, count: int, width: int) -> dict[str, list[Parameter]]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
-from .backend import HeadOperators
+from .backend import Backend, HeadOperators
 from .config import LatentConfig
 from .layers import get_length
 from .linear import Linear, Shared
@@ -36,7 +36,7 @@ class LatentAttention(nn.Cell):  # type: ignore[misc]
         self.kv_a_layernorm = scope.create_norm("kv_a_layernorm", True, width=config.key_value_rank, eps=NORM_EPS)
         self.split = scope.backend.library.split
         partitions = [
-            LatentHeads(projections, HeadExpansion(config, scope.backend.library), *each)
+            LatentHeads(projections, HeadExpansion(config, scope.backend), *each)
             for projections, each in zip(create_projections(scope, config), operators, strict=True)
         ]
         self.heads = TensorParallel(scope, partitions)
@@ -61,16 +61,16 @@ def create_projections(scope: Scope, config: LatentConfig) -> list[tuple[Linear,
 class HeadExpansion(nn.Cell):  # type: ignore[misc]
     """Returns queries, keys and values whose heads begin with the rotated part, and are padded with zeros."""
 
-    def __init__(self, config: LatentConfig, library: Any) -> None:
+    def __init__(self, config: LatentConfig, backend: Backend) -> None:
         super().__init__()
         self.query_widths = config.plain_dim, config.rotary_dim
         self.key_value_widths = config.plain_dim, config.value_dim
         self.key_padding = config.head_dim - config.key_dim
         self.value_padding = config.head_dim - config.value_dim
-        self.split = library.split
-        self.cat = library.cat
-        self.tile = library.tile
-        self.zeros = library.zeros
+        self.split = backend.library.split
+        self.cat = backend.library.cat
+        self.tile = backend.functions.tile
+        self.zeros = backend.library.zeros
 
     def construct(self, queries: Tensor, keys_and_values: Tensor, rotary_key: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         tokens = queries.shape[0]

@@ -11,6 +11,7 @@ from mindspore import Tensor, nn, ops
 from ..settings import Params
 from .backend import Backend
 from .config import ExpertsConfig
+from .functions import PLAIN, Functions
 from .sigmoid_routing import list_bias_updates
 
 if TYPE_CHECKING:
@@ -25,9 +26,9 @@ def add_load_balancing(
         return training
     ctx = backend.ctx
     if params.is_pretraining:
-        penalty = LayerPenalty(ctx, config, params.length, backend.library.unbind)
+        penalty = LayerPenalty(ctx, config, params.length, backend.library.unbind, backend.functions)
     else:
-        penalty = PooledPenalty(ctx, config.loss_weight, backend.library.unbind)
+        penalty = PooledPenalty(ctx, config.loss_weight, backend.library.unbind, backend.functions)
     loss = BalancedLoss(training["loss"], ctx.eager(penalty))
     network = LoadCollector(training["network"], backend.library.stack)
     return training | {"network": network, "loss": loss, "buffers": list_bias_updates(network)}
@@ -66,15 +67,16 @@ class BalancedLoss(nn.Cell):  # type: ignore[misc]
 class PooledPenalty(nn.Cell):  # type: ignore[misc]
     """Returns transformers' weighted loss of loads of shape (layers, 2, experts), and reports the metrics."""
 
-    def __init__(self, ctx: "Context", weight: float, unbind: Any) -> None:
+    def __init__(self, ctx: "Context", weight: float, unbind: Any, functions: Functions) -> None:
         super().__init__()
         self.ctx = ctx
         self.weight = weight
         self.unbind = unbind
+        self.functions = functions
 
     def construct(self, loads: Tensor) -> Tensor:
-        fractions, probabilities = self.unbind(loads.mean(0))
-        loss = (fractions * probabilities).sum() * loads.shape[2]
+        fractions, probabilities = self.unbind(self.functions.mean(loads, 0))
+        loss = self.functions.sum(fractions * probabilities) * loads.shape[2]
         values = ops.concat((loss.reshape(1), loads.reshape(-1))).asnumpy()  # each download waits for the device
         report_load(self.ctx, values[0], values[1:].reshape(loads.shape)[:, 0])
         return loss * self.weight
@@ -86,17 +88,20 @@ class LayerPenalty(nn.Cell):  # type: ignore[misc]
     That sum grows with the depth, so it would set the reported loss apart from the validation loss.
     """
 
-    def __init__(self, ctx: "Context", config: ExpertsConfig, length: int, unbind: Any) -> None:
+    def __init__(
+        self, ctx: "Context", config: ExpertsConfig, length: int, unbind: Any, functions: Functions = PLAIN
+    ) -> None:
         super().__init__()
         self.ctx = ctx
         self.config = config
         self.length = length
         self.unbind = unbind
+        self.functions = functions
 
     def construct(self, loads: Tensor) -> Tensor:
         config = self.config
         fractions, probabilities = self.unbind(loads, 1)
-        total = (fractions * probabilities).sum()
+        total = self.functions.sum(fractions * probabilities)
         values = loads.asnumpy()
         report_load(self.ctx, values.prod(1).sum(1).mean() * config.count, values[:, 0])
         if count_tokens := getattr(self.ctx, "_count_expert_tokens", None):  # a host of 0.4.0 does not warn

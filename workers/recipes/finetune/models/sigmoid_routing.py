@@ -12,7 +12,6 @@ from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
 from mindspore.common.initializer import Normal, initializer
 
 from .config import ExpertsConfig, SigmoidRouting, select_bias_update_rate
-from .linear import matmul_transposed
 from .operators import cast
 from .scope import Scope
 
@@ -33,35 +32,34 @@ class SigmoidRouter(nn.Cell):  # type: ignore[misc]
         self.normalizes = config.normalizes
         self.has_auxiliary_loss = config.loss_weight != 0
         self.scale = routing.scale
-        self.sigmoid = scope.backend.library.sigmoid
+        self.functions = scope.backend.functions
         self.select = scope.backend.create_selector(config)
         self.add_counts = scope.backend.add_counts
         self.to_float(float32)  # overrides mixed precision, as in transformers
 
     def construct(self, x: Tensor, is_token: Tensor = None) -> tuple[Tensor, Tensor, Tensor]:
-        logits = matmul_transposed(cast(x, float32), self.weight)
-        scores = self.sigmoid(logits)
+        logits = self.functions.project(cast(x, float32), self.weight)
+        scores = self.functions.sigmoid(logits)
         weights, choices = self.select(scores, self.bias)
         if self.normalizes:
-            weights = normalize_rows(weights)
+            weights = self.normalize_rows(weights)
         if is_token is None:
             return weights * self.scale, choices, None
         if self.training and self.update_rate:
             self.add_counts(self.bias, choices, is_token)
         # Without that loss, only metrics read the probabilities, and their gradient would be zero.
-        probabilities = normalize_rows(scores if self.has_auxiliary_loss else ops.stop_gradient(scores))
+        probabilities = self.normalize_rows(scores if self.has_auxiliary_loss else ops.stop_gradient(scores))
         return weights * self.scale, choices, probabilities
+
+    def normalize_rows(self, scores: Tensor) -> Tensor:
+        """Divide each row by its sum."""
+        return self.functions.divide_rows(scores, self.functions.sum(scores, 1, keepdims=True) + EPS)
 
 
 def add_counts(bias: Parameter, choices: Tensor, is_token: Tensor) -> None:
     """Add the number of tokens that chose each expert to its bias."""
     counts = np.bincount(choices.asnumpy()[is_token.asnumpy()[:, 0] > 0].ravel(), minlength=len(bias))
     assign(bias, bias + from_numpy(counts.astype(np.float32)))
-
-
-def normalize_rows(scores: Tensor) -> Tensor:
-    """Divide each row by its sum."""
-    return scores / (scores.sum(1, keepdims=True) + EPS)
 
 
 def select_in_groups(top_k: int, routing: SigmoidRouting, scores: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:

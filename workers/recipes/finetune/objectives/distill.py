@@ -35,11 +35,11 @@ class Distillation(OnPolicy):
         self.last_id = count_rows(teacher) - 1
         return replace(teacher, create_network=lambda n: ClampedDecoder(teacher.create_network(n), self.last_id))
 
-    def create_loss(self, ctx: "Context", head: Any, reference_head: Any) -> Any:
+    def create_loss(self, ctx: "Context", functions: Any, head: Any, reference_head: Any) -> Any:
         """See OnPolicy.create_loss."""
         from .distill_cells import DistillationLoss
 
-        return DistillationLoss(ctx, self.params, (head, reference_head), self.last_id, self.stop_tokens)
+        return DistillationLoss(ctx, self.params, functions, (head, reference_head), self.last_id, self.stop_tokens)
 
 
 def count_rows(model: Model) -> int:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from mindspore import Tensor, int32, nn, ops
 
+from ..models.functions import Functions
 from ..settings import Params
 from .policy import PolicyLoss, Scores, cast
 
@@ -39,10 +40,16 @@ class DistillationLoss(PolicyLoss):
     The mean of its negation estimates the reverse KL divergence, whose gradient the policy gradient estimates.
     """
 
-    def __init__(
-        self, ctx: "Context", params: Params, heads: Sequence[nn.Cell], last_id: int | None, stop_tokens: Sequence[int]
+    def __init__(  # noqa: PLR0913
+        self,
+        ctx: "Context",
+        params: Params,
+        functions: Functions,
+        heads: Sequence[nn.Cell],
+        last_id: int | None,
+        stop_tokens: Sequence[int],
     ) -> None:
-        super().__init__(ctx, params, *heads)
+        super().__init__(ctx, params, functions, *heads)
         self.last_id = last_id
         self.stop_tokens = Tensor([list(stop_tokens)], int32) if len(stop_tokens) > 1 else None
 
@@ -53,17 +60,18 @@ class DistillationLoss(PolicyLoss):
         """
         if self.stop_tokens is None:
             return super().score_labels(head, hidden, labels)
+        functions = self.functions
         samples, length = labels.shape
         matches = cast(labels.reshape(samples, length, 1) == self.stop_tokens, hidden.dtype).sum(2, keepdims=True)
         # A truncated completion has no match, and the placeholder that is traced at startup may have many.
         shares = matches / matches.sum(1, keepdims=True).clamp(min=1)
         states = hidden.reshape(samples, length, -1)
-        last = (states * shares).sum(1, keepdims=True)
-        all_hidden = ops.concat((states, ops.tile(last, (1, self.stop_tokens.size, 1))), 1)
+        last = functions.sum(states * shares, 1, keepdims=True)
+        all_hidden = ops.concat((states, functions.tile(last, (1, self.stop_tokens.size, 1))), 1)
         all_labels = ops.concat((labels, ops.tile(self.stop_tokens, (samples, 1))), 1)
         scores = self.compute_log_probabilities(head, all_hidden, all_labels)
         tokens = scores[:, :length]
-        stopping = ops.tile(ops.logsumexp(scores[:, length:], 1, True), (1, length))
+        stopping = functions.tile(functions.logsumexp(scores[:, length:]), (1, length))
         return tokens, ops.select(matches.reshape(samples, length) == 0, tokens, stopping)
 
     def compute_log_probabilities(self, head: nn.Cell, hidden: Tensor, labels: Tensor) -> Tensor:

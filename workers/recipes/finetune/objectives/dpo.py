@@ -31,7 +31,7 @@ class Preference(Objective):
         network = model.create_network(lengths)
         reference = model.create_reference()
         heads = [create_loss(ctx, self.params, each.head, lengths, "none") for each in (model, reference)]
-        loss = PreferenceLoss(*heads, beta=self.params.dpo_beta)
+        loss = PreferenceLoss(*heads, functions=model.functions, beta=self.params.dpo_beta)
         return describe_batches(data, lengths) | {
             "loss": loss,
             "network": PairedNetwork(network, reference.create_network(lengths)),

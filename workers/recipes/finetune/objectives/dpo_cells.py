@@ -1,10 +1,10 @@
 """The network, loss and metrics of DPO. Sample columns have the shape (pairs, 2, length), chosen before rejected."""
 
-from mindspore import Tensor, float32, get_current_device, mint, nn, ops
+from mindspore import Tensor, float32, nn, ops
+
+from ..models.functions import Functions
 
 cast = ops.Cast()
-# CANN would compile `ops.softplus` for each shape.
-softplus = mint.nn.functional.softplus if get_current_device().device_target == "Ascend" else ops.softplus
 METRICS = ("loss", "accuracy", "margin")
 States = tuple[Tensor, Tensor]
 """The final hidden states of the policy and of the reference."""
@@ -29,20 +29,21 @@ class PairedNetwork(nn.Cell):  # type: ignore[misc]
 class PreferenceLoss(nn.Cell):  # type: ignore[misc]
     """-log sigmoid(margin). An answer's reward is beta × its log-probability ratio of policy to reference."""
 
-    def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, beta: float) -> None:
+    def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, functions: Functions, beta: float) -> None:
         super().__init__()
         self.reference_head = reference_head
         self.policy_head = policy_head
+        self.functions = functions
         self.beta = beta
 
     def construct(self, states: States, labels: Tensor) -> Tensor:
         """Return the mean over the pairs."""
-        return softplus(-self.compute_margins(states, labels)).mean()
+        return self.functions.mean(self.functions.softplus(-self.compute_margins(states, labels)))
 
     def compute_margins(self, states: States, labels: Tensor) -> Tensor:
         """Return, for each pair, the reward of the chosen answer minus that of the rejected one."""
         log_ratios = self.reference_head(states[1], labels) - self.policy_head(states[0], labels)  # of each token
-        rewards = log_ratios.sum(2) * self.beta
+        rewards = self.functions.sum(log_ratios, 2) * self.beta
         return rewards[:, 0] - rewards[:, 1]
 
 
@@ -56,4 +57,5 @@ class PreferenceMetrics(nn.Cell):  # type: ignore[misc]
     def construct(self, states: States, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the sums over the pairs."""
         margins = self.loss.compute_margins(states, labels)
-        return softplus(-margins).sum(), cast(margins > 0, float32).sum(), margins.sum()
+        functions = self.loss.functions
+        return functions.sum(functions.softplus(-margins)), cast(margins > 0, float32).sum(), functions.sum(margins)

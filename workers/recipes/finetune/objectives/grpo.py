@@ -19,11 +19,11 @@ class GroupRelative(OnPolicy):
         """Return the initial model if there is a KL term."""
         return model.create_reference() if self.params.kl_beta else None
 
-    def create_loss(self, ctx: "Context", head: Any, reference_head: Any) -> Any:
+    def create_loss(self, ctx: "Context", functions: Any, head: Any, reference_head: Any) -> Any:
         """See OnPolicy.create_loss."""
         from .policy import PolicyLoss  # only a rank loads MindSpore
 
-        return PolicyLoss(ctx, self.params, head, reference_head)
+        return PolicyLoss(ctx, self.params, functions, head, reference_head)
 
 
 OBJECTIVE = GroupRelative

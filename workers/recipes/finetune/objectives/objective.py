@@ -23,6 +23,8 @@ class Model:
     """Returns the initial model, frozen. It copies only the trained weights. Call `create_network` first."""
     select_decoding: Callable[[], tuple[Any, Any]]
     """Returns the device's `create_forms` and its cache class (models/decoding)."""
+    functions: Any
+    """The device's `Functions` (models/functions.py), with which a loss computes."""
     teacher: "Model | None" = None
     """The frozen model that `params.teacher` names."""
 

@@ -34,7 +34,7 @@ class OnPolicy(Objective):
         """Return the frozen model whose log-probabilities the loss needs, if any."""
 
     @abstractmethod
-    def create_loss(self, ctx: "Context", head: Any, reference_head: Any) -> Any:
+    def create_loss(self, ctx: "Context", functions: Any, head: Any, reference_head: Any) -> Any:
         """Return a `PolicyLoss`."""
 
     def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
@@ -58,7 +58,7 @@ class OnPolicy(Objective):
             reward_timeout=params.reward_timeout,
         )
         return {
-            "loss": ctx.eager(self.create_loss(ctx, head, reference and create_head(ctx, reference))),
+            "loss": ctx.eager(self.create_loss(ctx, model.functions, head, reference and create_head(ctx, reference))),
             "network": PolicyNetwork(decoder, reference and reference.create_network(lengths)),
             "dataset": rollouts,
             "count_tokens": count_tokens,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from mindspore import Tensor, float32, int32, nn, ops
 
+from ..models.functions import Functions
 from ..settings import Params, name_rewards
 from .advantages import assess_rewards
 
@@ -80,11 +81,14 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
     The sampler has the present weights, so the importance ratio is 1 and nothing is clipped. It carries the gradient.
     """
 
-    def __init__(self, ctx: "Context", params: Params, head: nn.Cell, reference_head: nn.Cell | None) -> None:
+    def __init__(
+        self, ctx: "Context", params: Params, functions: Functions, head: nn.Cell, reference_head: nn.Cell | None
+    ) -> None:
         super().__init__()
         self.reference_head = reference_head
         self.head = head
         self.ctx = ctx
+        self.functions = functions
         self.temperature = params.temperature
         self.beta = params.kl_beta
 
@@ -100,8 +104,8 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
             _, references = self.score_labels(self.reference_head, states[1], ids)
             metrics["kl"], penalties = self.penalize(references - log_probabilities)
             losses = losses + penalties
-        ratios = ops.exp(log_probabilities - ops.stop_gradient(log_probabilities))
-        result = (ratios * losses).sum(), ops.clamp(is_counted.sum(), min=MIN_WEIGHT)
+        ratios = self.functions.exp(log_probabilities - ops.stop_gradient(log_probabilities))
+        result = self.functions.sum(ratios * losses), ops.clamp(is_counted.sum(), min=MIN_WEIGHT)
         self.report(metrics, is_counted)
         return result
 
@@ -116,7 +120,7 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
 
     def penalize(self, log_ratios: Tensor) -> tuple[Tensor, Tensor]:
         """Return each token's divergence and loss, given the reference's log-probability minus the policy's."""
-        divergences = ops.exp(log_ratios) - log_ratios - 1
+        divergences = self.functions.exp(log_ratios) - log_ratios - 1
         return divergences, divergences * self.beta
 
     def report(self, metrics: Mapping[str, Tensor], is_counted: Tensor) -> None:

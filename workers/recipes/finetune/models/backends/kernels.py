@@ -5,19 +5,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, from_numpy, nn, ops
+from mindspore import Parameter, Tensor, from_numpy, nn
 
 from ...settings import Params
 from ..backend import Documents, HeadOperators
 from ..config import Config
 from ..decoder import DecoderLayer, GatedAttention
 from ..decoding import host
-from ..decoding.cache import Cache, Forms
-from ..delta_net import L2_EPS, Features, GatedDeltaNet
+from ..decoding.cache import Cache, Forms, attend_to_cache
+from ..delta_net import L2_EPS, Features, GatedDeltaNet, Gates
 from ..layers import MLP, Attention, HeadNorm, Normalize, RMSNorm, RotaryTables
 from ..linear import Linear, LoRA, Shared
 from ..rope_tables import compute_frequencies
 from .host_routing import HostMoveRows
+from .kernel_functions import KernelFunctions
 from .plain import PlainBackend
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class KernelBackend(PlainBackend):
     def __init__(self, ctx: "Context", kernels: Any) -> None:
         super().__init__(ctx)
         self.kernels = kernels
+        self.functions = KernelFunctions(kernels)
         self.attention_class = KernelSelfAttention
         self.gated_attention_class = KernelGatedAttention
         self.mlp_class = KernelMLP
@@ -85,19 +87,16 @@ class KernelBackend(PlainBackend):
         return create_forms, KernelCache
 
 
-def is_cpu_independent(config: Config, params: Params) -> bool:
-    """Return whether a job needs no function or reduction of MindSpore or NumPy, whose last bits depend on the CPU."""
-    has_other_layers = config.experts or config.delta_net or config.latent or config.gates_attention
-    return not has_other_layers and (params.is_pretraining or params.objective == "sft")
-
-
 def count_joint_tokens(config: Config, params: Params) -> int:
     """Return the size up to which micro-batches should share a pass, or 0 if that would change the results.
 
-    Each weight must get its gradient from one operator, and dropout draws for one micro-batch at a time.
+    Each weight must get its gradient from one operator that separates the micro-batches, and the loss must be one sum.
+    Dropout draws for one micro-batch at a time.
     """
+    has_other_layers = config.experts or config.delta_net or config.latent or config.gates_attention
+    has_other_loss = not (params.is_pretraining or params.objective == "sft")
     has_shared_weights = params.parts > 1 or (config.fuses_gate_up and params.uses_lora)
-    if has_shared_weights or params.lora_dropout or not is_cpu_independent(config, params):
+    if has_other_layers or has_other_loss or has_shared_weights or params.lora_dropout:
         return 0
     return JOINT_LORA_TOKENS if params.uses_lora else JOINT_TOKENS
 
@@ -154,32 +153,76 @@ class KernelGatedAttention(GatedAttention):
         projected, keys, values = project_together(x, shared, self.q_proj, self.k_proj, self.v_proj)
         queries, gates = self.q_proj.kernels.split_heads(projected, self.size)
         heads = self.attend(self.q_norm(queries, shared), self.k_norm(keys, shared), values, mask)
-        return self.o_proj(heads * ops.sigmoid(gates), shared)
+        return self.project_heads(heads, gates, shared)
+
+    def decode(self, x: Any, cache: Cache, shared: Shared) -> Any:
+        """The form for decoding."""
+        halves = np.split(self.q_proj(x, shared).reshape(len(x), -1, 2 * self.size), 2, 2)
+        queries, gates = (each.reshape(len(x), -1) for each in halves)
+        return self.project_heads(attend_to_cache(self, queries, x, cache, shared), gates, shared)
+
+    def project_heads(self, heads: Tensor, gates: Tensor, shared: Shared) -> Tensor:
+        """Gate the heads, and apply the output projection."""
+        return self.o_proj(heads * self.o_proj.kernels.apply_function("sigmoid", gates), shared)
 
 
 class KernelDeltaNet(GatedDeltaNet):
     """Computes the same from the weights of the same cells. Heads are not transposed, and the rule is recurrent."""
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
+        kernels = self.output.z_proj.kernels
+        features = self.queries, self.keys, self.values
+        *projected, gate = project_together(x, shared, *(each.projection for each in features), self.output.z_proj)
+        inputs = [
+            split_features(each, kernels.convolve(values, each.kernel, positions), positions.shape)
+            for each, values in zip(features, projected, strict=True)
+        ]
+        alpha, beta = compute_gates(self.gates, x, shared, positions.shape)
+        continues = from_numpy((positions.asnumpy()[..., None] > 0).astype(np.float32))
+        return self.project_heads(kernels.run_delta_rule(*inputs, alpha * continues, beta), gate, shared)
+
+    def decode(self, x: Any, cache: Cache, shared: Shared) -> Any:
+        """The form for decoding. The state has the heads' matrices."""
+        kernels = self.output.z_proj.kernels
+        inputs = [decode_features(each, x, cache, shared) for each in (self.queries, self.keys, self.values)]
+        if self.key not in cache.states:
+            rows, _, heads, size = inputs[2].shape
+            cache.states[self.key] = np.zeros((rows, heads, self.keys.size, size), np.float32)
+        gates = compute_gates(self.gates, x, shared, cache.shape)
+        outputs = kernels.run_delta_rule(*inputs, *gates, states=cache.states[self.key])
+        return self.project_heads(outputs, self.output.z_proj(x, shared), shared)
+
+    def project_heads(self, heads: Tensor, gate: Tensor, shared: Shared) -> Tensor:
+        """Compute the `GatedOutput`."""
         output = self.output
         kernels = output.z_proj.kernels
-        features = self.queries, self.keys, self.values
-        *projected, gate = project_together(x, shared, *(each.projection for each in features), output.z_proj)
-        inputs = [compute_features(each, values, positions) for each, values in zip(features, projected, strict=True)]
-        log_alpha, beta = (each.squeeze(3).swapaxes(1, 2) for each in self.gates(x, positions, shared))
-        heads = kernels.run_delta_rule(*inputs, ops.exp(log_alpha), beta)
         heads = kernels.rms_norm(heads.reshape(-1, self.values.size), shared[output.index], output.eps)
         return output.out_proj(kernels.gate("silu", gate, heads.reshape(gate.shape)), shared)
 
 
-def compute_features(cell: Features, projected: Tensor, positions: Tensor) -> Tensor:
+def split_features(cell: Features, convolved: Tensor, shape: tuple[int, ...]) -> Tensor:
     """Return the heads of a `Features`, in the shape (samples, length, heads, size)."""
-    kernels = cell.projection.kernels
-    heads = kernels.convolve(projected, cell.kernel, positions).reshape(-1, cell.size)
+    heads = convolved.reshape(-1, cell.size)
     if cell.norm:  # with these gains, RMSNorm gives an L2 norm
         gains = np.full(cell.size, cell.norm / cell.size**0.5, np.float32)
-        heads = kernels.rms_norm(heads, from_numpy(gains), L2_EPS / cell.size)
-    return heads.reshape((*positions.shape, -1, cell.size))
+        heads = cell.projection.kernels.rms_norm(heads, from_numpy(gains), L2_EPS / cell.size)
+    return heads.reshape((*shape, -1, cell.size))
+
+
+def decode_features(cell: Features, x: Any, cache: Cache, shared: Shared) -> Any:
+    """Return the heads of the next tokens. The convolution adds its newest term first, as in training."""
+    sums: Any = sum(reversed(host.convolve_taps(cell, cell.projection(x, shared), cache)))
+    return split_features(cell, cell.projection.kernels.gate("silu", sums, np.ones_like(sums)), cache.shape)
+
+
+def compute_gates(cell: Gates, x: Tensor, shared: Shared, shape: tuple[int, ...]) -> tuple[Tensor, Tensor]:
+    """Return α and β in the shape (samples, length, heads). α is not yet zero at the start of a document."""
+    kernels = cell.a_proj.kernels
+    apply = kernels.apply_function
+    a, b = project_together(x, shared, cell.a_proj, cell.b_proj)
+    a_log, bias = (kernels.repeat_axis(each.reshape(1, -1), 0, len(x)) for each in (cell.a_log, cell.dt_bias))
+    alpha = apply("exp", -apply("exp", a_log) * apply("softplus", a + bias))
+    return alpha.reshape((*shape, -1)), apply("sigmoid", b).reshape((*shape, -1))
 
 
 class KernelLayer(DecoderLayer):
@@ -275,5 +318,5 @@ def create_forms(multiply: host.Multiply) -> Forms:
         kind: kind.construct for kind in (KernelLayer, KernelLinear, KernelMLP, KernelGate, RMSNorm, HeadNorm)
     }
     plain = host.create_forms(multiply)
-    replaced = {KernelSelfAttention: Attention, KernelGatedAttention: GatedAttention, KernelDeltaNet: GatedDeltaNet}
-    return {**plain, **own, **{kind: plain[base] for kind, base in replaced.items()}}
+    cached: Forms = {KernelGatedAttention: KernelGatedAttention.decode, KernelDeltaNet: KernelDeltaNet.decode}
+    return {**plain, **own, **cached, KernelSelfAttention: plain[Attention]}

@@ -23,7 +23,6 @@ class PlainBackend(Backend):
     is_eager = False
     library = ops
     mark_tokens = staticmethod(experts.mark_tokens)
-    measure_load = staticmethod(experts.measure_load)
     add_counts = staticmethod(sigmoid_routing.add_counts)
 
     def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
@@ -53,7 +52,10 @@ class PlainBackend(Backend):
         return partial(experts.select_top, config.top_k)
 
     def create_expert_partition(self, projections: Sequence[nn.Cell], glu: nn.Cell, span: range, count: int) -> nn.Cell:
-        return experts.ExpertPartition(projections, glu, span)
+        return experts.ExpertPartition(projections, glu, span, self.functions)
+
+    def measure_load(self, choices: Tensor, probabilities: Tensor, is_token: Tensor) -> Tensor:
+        return experts.measure_load(choices, probabilities, is_token, self.functions)
 
     def reduce_activations(self, network: nn.Cell) -> None:
         long_context.reduce_activations(self.ctx, network)

@@ -137,21 +137,21 @@ def _expand_heads(cell: Any, queries: Array, keys_and_values: Array, rotary_key:
 
 
 def _compute_features(cell: Any, x: Array, cache: Cache, shared: Shared) -> Array:
-    heads = _convolve(cell, cell.projection(x, shared), cache).reshape(-1, cell.size)
+    heads = sum(convolve_taps(cell, cell.projection(x, shared), cache)).reshape(-1, cell.size)
     heads = heads * _sigmoid(heads)
     if cell.norm:
         heads = heads * (cell.norm / np.sqrt(_sum_squares(heads) + L2_EPS))
     return cell.swap_axes(heads.reshape(*cache.shape, -1, cell.size))
 
 
-def _convolve(cell: Any, x: Array, cache: Cache) -> Array:
-    """Run the `CausalConvolution` of a `Features`. Its state has the inputs of the last tokens."""
+def convolve_taps(cell: Any, x: Array, cache: Cache) -> Array:
+    """Return the terms of a `Features`' convolution, oldest first. Its state has the inputs of the last tokens."""
     rows, count = cache.shape
     channels, _, taps = cell.kernel.shape
     earlier = cache.states[cell.key] if cell.key in cache.states else np.zeros((rows, taps - 1, channels), x.dtype)
     inputs = np.concatenate([earlier, x.reshape(rows, count, channels)], 1)
     cache.states[cell.key] = inputs[:, count:].copy()
-    return sum(inputs[:, tap : tap + count] * cell.kernel[:, 0, tap] for tap in range(taps))
+    return [inputs[:, tap : tap + count] * cell.kernel[:, 0, tap] for tap in range(taps)]
 
 
 def _compute_gates(cell: Any, x: Array, cache: Cache, shared: Shared) -> tuple[Array, ...]:
