@@ -12,6 +12,7 @@ import numpy as np
 from workers.kernels.bindings import Attention, Kernels, Rows
 from workers.kernels.library import load_library
 from workers.kernels.series import compute_cos, compute_cos_sin, compute_log, compute_power
+from workers.numerics import square_sums
 
 TOLERANCE = 3e-6
 """Of the largest error, relative to the largest value of a result."""
@@ -23,6 +24,7 @@ DIGESTS = {
     "rotate": "8b8f428a7a1ced30",
     "gate": "33156a0db209463d",
     "apply": "5305148a3f91f292",
+    "square": "e1150a84874747fc",
     "sample": "bc54c37061d333e1",
     "softmax": "f8a4c305d3055b2d",
     "update": "61f4035777706cd5",
@@ -226,6 +228,15 @@ def apply(kernels, rng):
             yield from ((y, values), (d_x, d_y * slopes))
 
 
+def square(kernels, rng):
+    """The gradient norm has NumPy's order of additions in every job."""
+    for count in 0, 1, 7, 8, 127, 129, 1001, square_sums.BLOCK, 3 * square_sums.BLOCK + 4099:
+        x = np.ldexp(draw(rng, count), rng.integers(-9, 9, count, np.int32))
+        sums = kernels.list_block_squares(x, square_sums.BLOCK)
+        assert sums == square_sums.list_block_squares(x)
+        yield np.array([square_sums.add_block_squares([sums])]), np.array([np.vdot(x.astype(float), x)])
+
+
 def sample(kernels, rng):
     """The sampler's logarithm, and the sums of NumPy on which it and the advantages rely."""
     values = np.ldexp(rng.random(1001), rng.integers(-60, 60, 1001))
@@ -266,7 +277,8 @@ def update(kernels, rng):
 
 
 CASES = {
-    case.__name__: case for case in (multiply, attend, recur, normalize, rotate, gate, apply, sample, softmax, update)
+    case.__name__: case
+    for case in (multiply, attend, recur, normalize, rotate, gate, apply, square, sample, softmax, update)
 }
 
 

@@ -37,6 +37,8 @@ class RankHooks:
     select_decoding: Callable[..., Any] = _require_rank
     select_kernels: Callable[..., Any] | None = None
     """None unless the job computes in fp32 on CPUs, outside graph mode."""
+    cpu_kernels: Any = None
+    """The `Kernels` that the recipe has selected."""
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
     request_half_storage: Callable[..., None] = _require_rank

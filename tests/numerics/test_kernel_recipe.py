@@ -130,7 +130,7 @@ def test_other_objectives_and_layers_give_the_recorded_hash_without_vector_instr
     run = train_job(name, tmp_path, code=code, environment=OLD_CPU | {KERNEL_TARGET_VARIABLE: list_targets()[-1]})
     assert run.result.weights_sha256 == HASHES[name]
     assert run.reports[0].numeric_class["device"] == "CPU of any model"
-    assert not log.exists()
+    assert not log.exists() or set(log.read_text().split()) == {"1"}
 
 
 @pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])

@@ -40,6 +40,7 @@ SIGNATURES = {
     "softmax": (5, 0),
     "repeat_softmax": (6, 0),
     "adamw": (5, 5),
+    "add_block_squares": (4, 0),
 }
 """Each function takes this many integers or pointers, and then this many floats."""
 WEIGHT_TYPES = {"float32": 0, "bfloat16": 1, "uint16": 1, "float16": 2}
@@ -217,6 +218,13 @@ class Kernels:
             get_output(each, shape, gradient, *state[:index]) for index, each in enumerate((weight, mean, square))
         ]
         self._library.adamw(gradient.size, *outputs, get_input(gradient, shape), *coefficients)
+
+    def list_block_squares(self, x: Array, block: int) -> list[float]:
+        """Return the sum of squares of each block of a vector, as NumPy computes it in float64."""
+        require(block > 0, f"a positive block size, not {block}", x)
+        sums = np.empty(-(-x.size // block))
+        self._library.add_block_squares(x.size, block, get_input(x, (x.size,)), get_address(sums))
+        return sums.tolist()  # type: ignore[no-any-return]
 
     def _run_attention(self, attention: Attention, inputs: Sequence[Array], outputs: Sequence[int]) -> None:
         queries, keys, values = inputs

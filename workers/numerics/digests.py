@@ -7,7 +7,7 @@ depend on which rank holds which chunk, but changes if two tensors or two elemen
 import math
 import re
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache
 
 import numpy as np
@@ -60,6 +60,8 @@ class GradientHasher:
             for index, begin in enumerate(starts)
         }
         self._early = sorted(begin for name, starts in self._starts.items() if name not in late for begin in starts)
+        self.list_block_squares: Callable[[Floats], list[float]] = list_block_squares
+        """The CPU kernels replace it with a faster function that has the same results."""
         self.known: dict[int, ChunkStats] = {}
         """The statistics of this step's chunks, by their offsets."""
 
@@ -79,7 +81,7 @@ class GradientHasher:
     def measure_chunk(self, begin: int) -> ChunkStats:
         """Return the statistics of the chunk at an offset."""
         end, _ = self._chunks[begin]
-        return self.hash_chunk(begin), list_block_squares(self._flat[begin:end])
+        return self.hash_chunk(begin), self.list_block_squares(self._flat[begin:end])
 
     def finish(self) -> tuple[dict[str, float], dict[str, int]]:
         """Measure the remaining chunks. Return each gradient's sum of squares, and its digest or NON_FINITE."""

@@ -84,14 +84,15 @@ def seed_everything(seed: int) -> None:
     ms.set_seed(seed % (1 << 31))
 
 
-def select_kernels(work: Work, operators: OperatorSelector, version: int) -> Any:
+def select_kernels(work: Work, hooks: RankHooks, operators: OperatorSelector, version: int) -> Any:
     """Load the CPU kernels, and give them to the operators of `ctx`."""
     from ..operators.kernels.operators import KernelOperators  # older versions of MindSpore cannot import it
 
     if version != kernels.VERSION:
         raise UnfitNode(Reason.of("kernel_version_unknown", version=version, most=kernels.VERSION))
     stop_pool_spinning()  # no graph will run
-    operators.cpu_kernels = KernelOperators(Kernels(load_library(), work.threads))
+    hooks.cpu_kernels = Kernels(load_library(), work.threads)
+    operators.cpu_kernels = KernelOperators(hooks.cpu_kernels)
     operators.numeric_class[CPU_KERNELS] = str(version)
     if list_targets() == [SLOW_TARGET]:
         operators.notes.append(Reason.of("kernels_without_fma"))
@@ -140,7 +141,8 @@ def call_build(
     configure_transfer()
     is_host_fp32 = work.device == "cpu" and work.precision.compute == "fp32" and not LINK.is_copying
     if is_host_fp32 and work.execution != "graph":
-        hooks.select_kernels = (lambda version: None) if is_reference else partial(select_kernels, work, operators)
+        select = partial(select_kernels, work, hooks, operators)
+        hooks.select_kernels = (lambda version: None) if is_reference else select
     install_seeding(hooks.aside)
     seed_transforms()
     seed_everything(work.seed)  # the module may sample when it is imported

@@ -145,3 +145,29 @@ EXPORT void adamw(long n, float *restrict weight, float *restrict mean, float *r
         weight[i] = weight[i] * decay_factor - step_size * mean[i] / (__builtin_sqrtf(square[i]) + eps);
     }
 }
+
+/* Return the sum of squares in the order of NumPy's pairwise summation, which defines the gradient norm. */
+static double add_squares(const float *x, long n) {
+    if (n > 128) {
+        const long half = n / 16 * 8;
+        return add_squares(x, half) + add_squares(x + half, n - half);
+    }
+    typedef float Eight __attribute__((ext_vector_type(8)));
+    typedef double Doubles __attribute__((ext_vector_type(8)));
+    Doubles sums = 0;
+    long i = 0;
+    for (; i + 8 <= n; i += 8) {
+        Eight values;
+        COPY(&values, x + i, sizeof values);
+        Doubles wide = __builtin_convertvector(values, Doubles);
+        sums += wide * wide;
+    }
+    double total = ((sums[0] + sums[1]) + (sums[2] + sums[3])) + ((sums[4] + sums[5]) + (sums[6] + sums[7]));
+    for (; i < n; i++) total += (double)x[i] * x[i];
+    return total;
+}
+
+/* Write the sum of squares of each block. Like the NumPy code in square_sums.py, it flushes as its caller does. */
+EXPORT void add_block_squares(long n, long block, const float *x, double *sums) {
+    for (long i = 0; i < n; i += block) sums[i / block] = add_squares(x + i, MIN(block, n - i));
+}

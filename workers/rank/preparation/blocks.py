@@ -42,6 +42,7 @@ from workers.data.rollouts import Rollouts
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Ids
+from workers.numerics.square_sums import BLOCK
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
 from workers.rank.preparation.block_costs import store_cost_profile
@@ -108,6 +109,8 @@ class BlockPartitioner:
         prepared = assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe)
         if isinstance(executor, ShardedExecutor):
             prepared.step.weight_exchange = executor.weight_exchange
+        if kernels := self.loaded.hooks.cpu_kernels:
+            prepared.step.model.hasher.list_block_squares = partial(kernels.list_block_squares, block=BLOCK)
         if self._can_join_micro_batches(mesh):
             prepared.step.max_joint_tokens = self.memory.count_joint_tokens(mesh, self.loaded.hooks.max_joint_tokens)
         return replace(prepared, partitioner=self)
