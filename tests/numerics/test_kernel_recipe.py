@@ -38,6 +38,8 @@ import numpy as np
 from workers.compute.operators.kernels import fusion, head, layers, products, tape
 head.MAX_LOGITS = head.MIN_CHUNK_TOKENS = 7
 fusion.MAX_FUSED_ELEMENTS = 0
+assert tape.probe_addresses()
+tape.probe_addresses = lambda: False
 def allocate(shape, like, allocate=tape.allocate, rng=np.random.default_rng()):
     value, memory = allocate(shape, like)
     memory[...] = rng.random()

@@ -17,7 +17,7 @@ from .functions import Elementwise, Resize, Softmax
 from .fusion import fuse
 from .head import Logits, LogSumExp, Lookup, Total
 from .layers import Add, Gate, Heads, ResidualNorm, RMSNorm
-from .tape import Value, read
+from .tape import Value, probe_addresses, read
 
 GELU_A = math.sqrt(8 / math.pi)
 GATES: dict[str, GateFactors] = {"silu": (1.0, 0.0), "gelu_pytorch_tanh": (GELU_A, 0.044715 * GELU_A)}
@@ -32,6 +32,7 @@ class KernelOperators:
 
     def __init__(self, kernels: Kernels) -> None:
         self.kernels = kernels
+        probe_addresses()  # now, because its operators must not be part of a pass
         self._rotations: dict[tuple[bytes, int, float], Array] = {}
 
     def project(self, x: Value, *projections: products.Projection) -> tuple[Value, ...]:

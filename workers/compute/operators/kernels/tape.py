@@ -39,9 +39,16 @@ def read(value: Value) -> Array:
     if not isinstance(value, Tensor):
         return np.asarray(value, order="C")
     stored = get_storage(value) if isinstance(value, Parameter) else value
-    if address := stored.is_contiguous() and stored.data_ptr():
+    if address := probe_addresses() and stored.is_contiguous() and stored.data_ptr():
         return _view_memory(address, stored.shape, stored.dtype)
     return np.asarray(stored.asnumpy(), order="C")
+
+
+@cache
+def probe_addresses() -> bool:
+    """Return whether `data_ptr` locates the elements of a view. It is experimental, and once ignored the offset."""
+    matrix = allocate_tensor((2, 3), float32)
+    return bool(matrix[1].data_ptr() == matrix.asnumpy()[1].ctypes.data)
 
 
 @lru_cache(MAX_VIEWS)
