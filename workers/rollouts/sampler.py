@@ -51,7 +51,7 @@ class Functions:
 
     def logsumexp(self, x: Array) -> Array:
         """Return the logsumexp of each row."""
-        return np.logaddexp.reduce(x, 1)
+        return np.asarray(np.logaddexp.reduce(x, 1))
 
     def draw_gumbel(self, generators: Sequence[np.random.Generator], count: int) -> Array:
         """Return a row of Gumbel noise for each generator."""
@@ -76,7 +76,8 @@ class KernelFunctions(Functions):
 
     def logsumexp(self, x: Array) -> Array:
         """Return the logsumexp that training computes."""
-        return self._kernels.softmax(np.array(x, np.float32, order="C"))[0]
+        statistics = self._kernels.softmax(np.array(x, np.float32, order="C"))
+        return statistics[0, :]
 
     def draw_gumbel(self, generators: Sequence[np.random.Generator], count: int) -> Array:
         """Transform the same uniform numbers as NumPy does, without the C library. A zero would give infinity."""

@@ -4,11 +4,10 @@ The student can sample a padding row that such a teacher lacks. The teacher read
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mindspore import Tensor, int32, nn, ops
 
-from ..models.functions import Functions
 from ..settings import Params
 from .policy import PolicyLoss, Scores, cast
 
@@ -44,7 +43,7 @@ class DistillationLoss(PolicyLoss):
         self,
         ctx: "Context",
         params: Params,
-        functions: Functions,
+        functions: Any,
         heads: Sequence[nn.Cell],
         last_id: int | None,
         stop_tokens: Sequence[int],

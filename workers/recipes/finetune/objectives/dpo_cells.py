@@ -1,8 +1,8 @@
 """The network, loss and metrics of DPO. Sample columns have the shape (pairs, 2, length), chosen before rejected."""
 
-from mindspore import Tensor, float32, nn, ops
+from typing import Any
 
-from ..models.functions import Functions
+from mindspore import Tensor, float32, nn, ops
 
 cast = ops.Cast()
 METRICS = ("loss", "accuracy", "margin")
@@ -29,7 +29,7 @@ class PairedNetwork(nn.Cell):  # type: ignore[misc]
 class PreferenceLoss(nn.Cell):  # type: ignore[misc]
     """-log sigmoid(margin). An answer's reward is beta × its log-probability ratio of policy to reference."""
 
-    def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, functions: Functions, beta: float) -> None:
+    def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, functions: Any, beta: float) -> None:
         super().__init__()
         self.reference_head = reference_head
         self.policy_head = policy_head

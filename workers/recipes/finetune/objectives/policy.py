@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from mindspore import Tensor, float32, int32, nn, ops
 
-from ..models.functions import Functions
 from ..settings import Params, name_rewards
 from .advantages import assess_rewards
 
@@ -82,7 +81,7 @@ class PolicyLoss(nn.Cell):  # type: ignore[misc]
     """
 
     def __init__(
-        self, ctx: "Context", params: Params, functions: Functions, head: nn.Cell, reference_head: nn.Cell | None
+        self, ctx: "Context", params: Params, functions: Any, head: nn.Cell, reference_head: nn.Cell | None
     ) -> None:
         super().__init__()
         self.reference_head = reference_head

@@ -137,7 +137,8 @@ def _expand_heads(cell: Any, queries: Array, keys_and_values: Array, rotary_key:
 
 
 def _compute_features(cell: Any, x: Array, cache: Cache, shared: Shared) -> Array:
-    heads = sum(convolve_taps(cell, cell.projection(x, shared), cache)).reshape(-1, cell.size)
+    sums: Array = sum(convolve_taps(cell, cell.projection(x, shared), cache))
+    heads = sums.reshape(-1, cell.size)
     heads = heads * _sigmoid(heads)
     if cell.norm:
         heads = heads * (cell.norm / np.sqrt(_sum_squares(heads) + L2_EPS))
