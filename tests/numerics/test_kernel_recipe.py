@@ -196,7 +196,11 @@ def test_the_memory_estimate_sees_the_activations_and_limits_joint_passes(tmp_pa
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("name", "code"), [("LoRA", ""), ("full", ONLY_BLOCKS)], ids=["passes", "blocks"])
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [("LoRA", ""), ("full", ONLY_BLOCKS), ("pretraining with DeltaNet", "")],
+    ids=["passes", "blocks", "DeltaNet"],
+)
 def test_the_conformance_check_compares_the_kernels_with_plain_mindspore(tmp_path, name, code):
     result = train_job(name, tmp_path, code=extend_recipe(tmp_path, code + HIDE_KERNELS), conformance="on").result
     [verdict] = result.conformance

@@ -9,7 +9,7 @@ from mindspore import Parameter, Tensor
 
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import GateFactors, Kernels
-from workers.kernels.series import compute_cos_sin, compute_log
+from workers.kernels.series import compute_cos_sin
 
 from . import products
 from .delta_net import Convolution, DeltaRule, SplitHeads
@@ -28,7 +28,6 @@ class KernelOperators:
     """Stored jobs bundle a recipe that calls these methods, so their arguments and results must not change."""
 
     Projection = products.Projection
-    compute_log = staticmethod(compute_log)
 
     def __init__(self, kernels: Kernels) -> None:
         self.kernels = kernels

@@ -4,6 +4,7 @@ For each token, S ← α S + β kᵀ (v - α k S), and the output is q S. Packed
 """
 
 from collections.abc import Sequence
+from decimal import Context, Decimal
 from typing import Any
 
 import numpy as np
@@ -229,5 +230,12 @@ def create_gates(scope: Scope, heads: Any) -> list[Gates]:
     # Pretraining draws them as transformers does. Fine-tuning from scratch keeps its released values.
     spread = scope.create_generator("A_log").uniform if scope.params.is_pretraining else np.linspace
     rates = np.split(spread(0.01, 16, heads.sum()).astype(np.float32), heads.cumsum()[:-1])
-    a_log = scope.create_weight("A_log", list(map(scope.backend.functions.log_array, rates)))
+    # The option decides, not the backend, because the conformance check's reference must start from the same weights.
+    log = compute_exact_logs if scope.params.kernels else np.log
+    a_log = scope.create_weight("A_log", [log(each) for each in rates])
     return list(map(Gates, a_proj, b_proj, a_log, scope.create_weight("dt_bias", list(map(np.ones_like, rates)))))
+
+
+def compute_exact_logs(values: Any) -> Any:
+    """Return float32 logarithms that are the same on every CPU, unlike NumPy's."""
+    return np.array([float(Decimal(each).ln(Context())) for each in values.tolist()], np.float32)

@@ -3,9 +3,6 @@
 A cell gets them from `Backend.functions`. That includes each broadcast of a tensor that has a gradient, which is a sum.
 """
 
-from typing import Any
-
-import numpy as np
 from mindspore import Tensor, get_current_device, mint, ops
 
 from .linear import matmul_transposed
@@ -24,7 +21,6 @@ class Functions:
     softmax = staticmethod(softmax)
     tile = staticmethod(ops.tile)
     project = staticmethod(matmul_transposed)
-    log_array: Any = staticmethod(np.log)
 
     @staticmethod
     def logsumexp(x: Tensor) -> Tensor:

@@ -26,9 +26,6 @@ class KernelFunctions:
     def project(self, x: Tensor, weight: Parameter) -> Tensor:
         return self.kernels.project(x, self.kernels.Projection(weight))[0]
 
-    def log_array(self, values: Any) -> Any:
-        return self.kernels.compute_log(values).astype(values.dtype)
-
     def sum(self, x: Tensor, axis: int | None = None, keepdims: bool = False) -> Tensor:
         if axis is None:
             return self.kernels.sum(x)
