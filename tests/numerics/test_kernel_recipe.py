@@ -59,7 +59,8 @@ def watch(owner, name, describe):
     setattr(owner, name, call)
 watch(fusion.Fusion, "backward", lambda *_: "fused")
 watch(accumulation, "_copy_to", lambda _, tops, value: "in-place" * np.shares_memory(tops[0], value))
-watch(products.RowSelection, "__init__", lambda rows, _: "shared " * bool(rows.copies) + "skipped" * bool(rows.unneeded))
+watch(products.RowSelection, "__init__", lambda rows, _: "shared" * bool(rows.copies))
+watch(products.RowSelection, "__init__", lambda rows, _: "skipped" * bool(rows.unneeded))
 """
 SELECT_ALL_TOKENS = """
 from workers.program import Context

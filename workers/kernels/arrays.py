@@ -24,7 +24,7 @@ def require(is_valid: object, expectation: str, *arrays: Array) -> None:
 def get_address(array: Array) -> int:
     """Return the address of the first element."""
     if array.dtype is FLOAT32 and array.flags.carray and array.size:  # `ctypes.data` takes three times as long
-        return addressof(c_char.from_buffer(array))
+        return addressof(c_char.from_buffer(array))  # type: ignore[arg-type]
     return array.ctypes.data
 
 

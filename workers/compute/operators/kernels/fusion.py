@@ -39,23 +39,22 @@ class Call:
 class Fusion(Operation):
     """Its inputs are the tensors that need a gradient, among x and those that the function has given to operations."""
 
-    def __init__(self, kernels: Kernels, x: Tensor) -> None:
+    def __init__(self, kernels: Kernels) -> None:
         super().__init__(kernels)
         self._is_recording = autograd.is_recording()
         self._calls: list[Call] = []
         self._keys: dict[int, Key] = {}
         """By `id`. An array's entry is replaced or removed if a later output gets its id."""
         self._sources: dict[Key, Tensor] = {}
-        self._x = x
         self._result: Array | None = None
         self._result_key: Key | None = None
         self._order: list[Key] = []
         self._new_keys = count(1)
 
-    def run(self, function: Callable[[Array], Array]) -> Tensor:
+    def run(self, function: Callable[[Array], Array], x: Tensor) -> Tensor:
         """Return the function's result for x, and record it on the tape."""
-        values = read(self._x).copy()  # the backward pass may read it after the tensor is gone
-        if (key := self._find_key(self._x)) is not None:
+        values = read(x).copy()  # the backward pass may read it after the tensor is gone
+        if (key := self._find_key(x)) is not None:
             self._keys[_identify(values)] = key
         token = RECORDER.set(self._record)
         try:
@@ -70,13 +69,12 @@ class Fusion(Operation):
         result = wrap_array(self._result)
         self._order = [*self._sources]
         self._result = None
-        self._x = None
         self._sources = {}  # a tensor that its own graph keeps alive would never be freed
         return result, ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
         """See Operation.backward. It raises KeyError if the function has computed anything without an operation."""
-        totals = {self._result_key: read(gradients[0]).copy()}
+        totals: dict[Key | None, Value] = {self._result_key: read(gradients[0]).copy()}
         for call in reversed(self._calls):
             received = [totals.pop(key).reshape(shape) for key, shape in call.outputs]
             for key, gradient in zip(call.inputs, call.operation.backward(received, *call.saved), strict=True):
@@ -120,4 +118,4 @@ def _identify(array: Array) -> int:
 def fuse(kernels: Kernels, function: Callable[[Value], Value], x: Value) -> Value:
     """Return function(x). It may only reshape what it computes from x, or pass that to operations."""
     is_worthwhile = isinstance(x, Tensor) and read(x).size <= MAX_FUSED_ELEMENTS and not TILE_SAMPLER.is_sampling
-    return Fusion(kernels, x).run(function) if is_worthwhile else function(x)
+    return Fusion(kernels).run(function, x) if is_worthwhile else function(x)
