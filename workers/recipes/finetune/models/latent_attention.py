@@ -13,7 +13,8 @@ from .backend import Backend, HeadOperators
 from .config import LatentConfig
 from .layers import get_length
 from .linear import Linear, Shared
-from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_replicated_linear
+from .scope import Scope, TensorParallel, create_replicated_linear
+from .shapes import describe_latent_heads
 
 NORM_EPS = 1e-6
 """In transformers and in DeepSeek's code, `rms_norm_eps` does not apply to the norms of the latent vectors."""
@@ -35,9 +36,11 @@ class LatentAttention(nn.Cell):  # type: ignore[misc]
         self.kv_a_proj = create_replicated_linear(scope, "kv_a_proj_with_mqa", sum(self.widths))
         self.kv_a_layernorm = scope.create_norm("kv_a_layernorm", True, width=config.key_value_rank, eps=NORM_EPS)
         self.split = scope.backend.library.split
+        heads = scope.config.num_attention_heads
+        shapes = describe_latent_heads(scope.config.hidden_size, heads, config)
         partitions = [
             LatentHeads(projections, HeadExpansion(config, scope.backend), *each)
-            for projections, each in zip(create_projections(scope, config), operators, strict=True)
+            for projections, each in zip(scope.create_partitions(shapes, heads), operators, strict=True)
         ]
         self.heads = TensorParallel(scope, partitions)
 
@@ -45,17 +48,6 @@ class LatentAttention(nn.Cell):  # type: ignore[misc]
         queries = self.q_a_layernorm(self.q_a_proj(x)) if self.has_query_latent else x
         latent, rotary_key = self.split(self.kv_a_proj(x), self.widths, 1)
         return self.heads(queries, self.kv_a_layernorm(latent), rotary_key, mask)
-
-
-def create_projections(scope: Scope, config: LatentConfig) -> list[tuple[Linear, ...]]:
-    """Return each partition's projections to the queries, to the keys and values, and from the heads."""
-    heads = scope.split(scope.config.num_attention_heads)
-    name = "q_proj" if config.query_rank is None else "q_b_proj"
-    queries = scope.create_linear(name, heads * config.key_dim, COLUMN_PARALLEL, config.query_rank)
-    widths = heads * (config.plain_dim + config.value_dim)
-    keys_and_values = scope.create_linear("kv_b_proj", widths, COLUMN_PARALLEL, config.key_value_rank)
-    outputs = scope.create_linear("o_proj", heads * config.value_dim, ROW_PARALLEL)
-    return list(zip(queries, keys_and_values, outputs, strict=True))
 
 
 class HeadExpansion(nn.Cell):  # type: ignore[misc]

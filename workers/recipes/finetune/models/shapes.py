@@ -1,7 +1,7 @@
 """The shapes of a layer's matrices, for the cells, the FLOPs, a checkpoint's size and the planner.
 
 `Scope.create_partitions` creates the matrices in the order of their entries, which decides their random initial values.
-Latent attention, DeltaNet and the experts compute their own shapes; tests/numerics/test_weight_shapes.py compares them.
+DeltaNet and the experts divide theirs in other ways, and compute them; test_weight_shapes.py compares both.
 """
 
 from .config import Config, DeltaNetConfig, ExpertsConfig, LatentConfig
@@ -47,7 +47,12 @@ def describe_attention(hidden: int, heads: int, key_value_heads: int, head_dim: 
 
 def describe_latent_attention(hidden: int, heads: int, sizes: LatentConfig) -> Shapes:
     """Return the projections of latent attention, whose heads have no padding."""
-    return describe_down_projections(hidden, sizes) | {
+    return describe_down_projections(hidden, sizes) | describe_latent_heads(hidden, heads, sizes)
+
+
+def describe_latent_heads(hidden: int, heads: int, sizes: LatentConfig) -> Shapes:
+    """Return the projections to the queries, to the keys and values, and from the heads."""
+    return {
         "q_proj" if sizes.query_rank is None else "q_b_proj": (heads * sizes.key_dim, sizes.query_rank or hidden),
         "kv_b_proj": (heads * (sizes.plain_dim + sizes.value_dim), sizes.key_value_rank),
         "o_proj": (hidden, heads * sizes.value_dim),
