@@ -48,7 +48,7 @@ class RowSelection:
 
 
 def _list_runs(*indexes: Array) -> list[tuple[slice, ...]]:
-    """Divide equally long vectors of indexes into slices, which NumPy copies twice as fast."""
+    """Divide equally long vectors of indexes into slices, which NumPy copies without a temporary array."""
     begins = np.flatnonzero((np.diff(indexes, prepend=-2) != 1).any(0)).tolist()
     runs = pairwise([*begins, len(indexes[0])])
     return [tuple(slice(int(each[begin]), int(each[end - 1]) + 1) for each in indexes) for begin, end in runs]

@@ -22,7 +22,7 @@ from workers.numerics import joining
 from workers.numerics.reduction import split
 
 Value = Any
-"""A tensor in training, and a NumPy array in decoding."""
+"""A tensor in training, and a NumPy array in decoding or within a fused function."""
 Gradients = Sequence[Tensor | None]
 Write = Callable[[slice, Array], None]
 RECORDER: ContextVar[Callable[["Operation", Sequence[Value]], Value] | None] = ContextVar("recorder", default=None)
