@@ -1,3 +1,3 @@
 """The REST API and web UI, and their clients: the Python SDK and the CLI."""
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"

@@ -6,7 +6,7 @@ The controller runs this file on its own to read a node's release, so it imports
 import re
 from typing import Final
 
-RELEASE: Final = "0.6.0"
+RELEASE: Final = "0.7.0"
 """The project's version, as in pyproject.toml."""
 UNREPORTED_RELEASE: Final = "<=0.4.0"
 """Stands for all releases whose hosts report none. Their ranks were written to train with each other."""

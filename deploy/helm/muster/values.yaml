@@ -1,6 +1,6 @@
 # Guide: docs/guides/kubernetes.md
 
-# Required: the image built from Muster's Dockerfile, such as registry.example.org/muster:0.6.0.
+# Required: the image built from Muster's Dockerfile, such as registry.example.org/muster:0.7.0.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []  # names of Secrets
