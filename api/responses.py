@@ -159,6 +159,9 @@ class Job(TypedDict):
     conformance: str | None
     """The latest state of the comparison with plain MindSpore. None for a plain script, and before it begins."""
     conformance_parts: SentenceParts | None
+    continuation: str | None
+    """Where a waiting job continues, or what a running script would lose if it stopped. None in listings."""
+    continuation_parts: SentenceParts | None
     metrics: dict[str, float | OrNone]
     """The latest value of each metric. Non-finite values are None."""
     non_finite_metrics: dict[str, NonFinite]

@@ -8,8 +8,7 @@ from typing import Annotated, Any, cast
 import typer
 
 from api.cli.follow import follow, follow_drill
-from api.cli.read import read_events
-from api.cli.render import drill_text, find_resume_decision, format_annotations, list_jobs
+from api.cli.render import drill_text, format_annotations, list_jobs, sanitize
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import (
     JOB_FAILED,
@@ -32,7 +31,6 @@ from api.client import Client, changed, read_spec
 from api.connection import drop_none
 from api.installation import require_full_installation
 from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
-from workers.common.jobfolder.command import is_plain_script
 from workers.common.jobfolder.jobfile import find_unbundled_paths, spec_from_command
 from workers.common.jobfolder.names import did_you_mean
 
@@ -218,7 +216,10 @@ def scale(
 ) -> None:
     """Change the number of ranks while the job trains. A program repeats no step, and ends with the same weights."""
     count: Any = int(ranks) if ranks.isdigit() else ranks  # validated by the server
-    print(_confirm_request(connect().scale(job, count), "scaling", as_json))
+    client = connect()
+    if (current := client.job(job))["ranks"] != count:
+        _warn_of_lost_progress(current)
+    print(_confirm_request(client.scale(job, count), "scaling", as_json))
     if not as_json:
         suggest(f"`muster status {job}` shows the ranks as they join or leave")
 
@@ -251,32 +252,23 @@ def leave(
     job: Job, rank: Annotated[int, typer.Argument(help="rank number from `muster status`")], as_json: AsJson = False
 ) -> None:
     """Stop one rank gracefully and replace it. To reduce the number of ranks, use `muster scale`."""
-    print(_confirm_request(connect().leave(job, rank), f"replacement of rank {rank}", as_json))
+    client = connect()
+    _warn_of_lost_progress(client.job(job))
+    print(_confirm_request(client.leave(job, rank), f"replacement of rank {rank}", as_json))
 
 
 @command
 def pause(job: Job, as_json: AsJson = False) -> None:
     """Save a checkpoint, free the job's resources, and wait for `muster resume`."""
     client = connect()
-    outcome = client.wish(job, "pause")
-    if warning := _describe_lost_progress(client, outcome):
-        err.print(f"warning: {warning}")
-    print(_confirm_request(outcome, "pause", as_json))
+    _warn_of_lost_progress(client.job(job))
+    print(_confirm_request(client.wish(job, "pause"), "pause", as_json))
 
 
-def _describe_lost_progress(client: Client, job: Any) -> str:
-    """Return why pausing a script may lose progress, according to its latest resume decision, or ""."""
-    if not is_plain_script(job["spec"]) or job["phase"] != "RUNNING":
-        return ""
-    decision = find_resume_decision(read_events(client, job["id"]))
-    if decision is None:
-        return (
-            "this script has no checkpoint that Muster is known to resume from, so progress may be lost; "
-            f"`muster events {job['id']}` shows a RESUMABLE event if it is kept"
-        )
-    if decision["kind"] == "RERUN":
-        return f"progress that the script has not saved itself is lost ({decision['text']})"
-    return ""
+def _warn_of_lost_progress(job: Any) -> None:
+    """Print which steps a running script loses when it is stopped."""
+    if job["phase"] == "RUNNING" and job.get("continuation"):
+        err.print(sanitize(f"warning: {job['continuation']}"))
 
 
 @command

@@ -19,6 +19,8 @@ from api.cli.render import (
     PAUSED,
     REWARD_METRICS,
     SUSPENDED,
+    batch_size_lines,
+    continuation_lines,
     decode_floats,
     decode_latest_metrics,
     display_phase,
@@ -33,7 +35,6 @@ from api.cli.render import (
     rank_row,
     rollout_lines,
     sanitize,
-    script_lines,
     select_metric_columns,
     select_ownership_columns,
     source_row,
@@ -140,9 +141,9 @@ def status(job: Job, as_json: AsJson = False) -> None:
         print_json(current | {"parts": parts | {"advice": hints}})
         return
     out.print(job_text(current, parts["sources"]))
-    if current.get("spec", {}).get("script"):
-        for line in script_lines(current, read_events(client, job)):
-            out.print(line)
+    is_elastic = current.get("spec", {}).get("elastic")
+    for line in (*batch_size_lines(read_events(client, job) if is_elastic else ()), *continuation_lines(current)):
+        out.print(line)
     if current.get("desired_run") == "cancel":
         for event in read_events(client, job):
             if event["kind"] == "CANCEL":

@@ -542,20 +542,19 @@ def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
     return sanitize("\n".join(lines))
 
 
-def find_resume_decision(events: Sequence[Json]) -> Json | None:
-    """Return the latest event about how a plain script continues after a restart."""
-    return next((event for event in reversed(events) if event["kind"] in ("RESUMABLE", "RERUN")), None)
+def continuation_lines(job: Json) -> list[str]:
+    """Return where a waiting job continues, or what a script is known to lose in a restart."""
+    if not job.get("continuation") or job["continuation_parts"]["kind"] == "stop_undecided":
+        return []
+    return [sanitize(job["continuation"] if job["phase"] == "WAITING" else f"warning: {job['continuation']}")]
 
 
-def script_lines(job: Json, events: Sequence[Json]) -> list[str]:
-    """Return what only a script's ranks know: an elastic script's batch sizes, or what a restart would lose."""
+def batch_size_lines(events: Sequence[Json]) -> list[str]:
+    """Return an elastic script's batch sizes, which only its ranks know."""
     notes = (event.get("text_parts") or {} for event in events)
     if sizes := next((note["values"] for note in notes if note.get("kind") == "elastic_adopted"), None):
         return ["global batch size {batch}  workers {workers}  micro-batch size {size}".format_map(sizes)]
-    decision = find_resume_decision(events)
-    if decision is None or decision["kind"] != "RERUN" or job["phase"] in TERMINAL_PHASES:
-        return []
-    return [sanitize(f"warning: {decision['text']}")]
+    return []
 
 
 def _format_result(result: Json) -> list[str]:

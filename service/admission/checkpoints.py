@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from service.store.checkpoints import CheckpointRow
+from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import StartFrom
 from workers.common.storage.deferred import complete_copies
@@ -37,3 +38,11 @@ def explain_earlier_start(asked: StartFrom | None, start: Checkpoint, rows: Iter
     if asked is None or asked.step is not None or latest <= start.step:
         return []
     return [Reason.of("resume_from_earlier", step=start.step, latest=latest, job=asked.job)]
+
+
+def explain_ignored_start(start: Checkpoint) -> list[Reason]:
+    """Return a warning if the checkpoint is of a script in dataset sink mode, which not even a new job resumes."""
+    status = start.manifest["head"].get("resume") or {}
+    if not status.get("is_sink", status.get("problem") == compact("heard_resume_sink")):  # 0.6.0 has only the problem
+        return []
+    return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of("heard_resume_sink"))]

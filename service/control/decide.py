@@ -21,7 +21,6 @@ from service.control.lifecycle.ending import (
     finish_draining,
     finish_or_cancel,
     handle_startup_failure,
-    paused_at,
     result_of,
 )
 from service.control.lifecycle.exclusions import (
@@ -35,6 +34,7 @@ from service.control.lifecycle.startup import DETAILED, awaits_first_report, des
 from service.control.lifecycle.stopping import (
     accept_suspension,
     build_timeout_failure,
+    describe_pause,
     describe_timeout,
     end_stopped_generation,
     exclude_downtime,
@@ -130,7 +130,7 @@ def _reconcile_waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
     elif job.desired_paused:
         # A paused job gives up its place in the queue.
         draft.job = replace(job, queued_at=None, is_suspended=False, lacks_files=False)
-        draft.explain("WAITING", paused_at(job, job.step))
+        draft.explain("WAITING", describe_pause(draft, job.step))
     elif (full_job := job.in_full_layout()) is not job:
         draft.job = full_job  # capacity is recomputed in the next iteration, which follows immediately
     elif not (job.lacks_files or draft.awaits_backoff()):
@@ -325,9 +325,11 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
 def _describe_start(job: Job, restored: Restored, ranks: int) -> Reason:
     if job.spec.is_tokenizing:  # it resumes from its output, which the ranks have not listed yet
         return Reason.of("tokenizing_on", ranks=in_ranks(ranks))
-    source = Reason.of("beginning")
+    is_script = job.spec.is_plain_script  # only its first step shows where it has continued
+    source = Reason.of("script_beginning" if is_script and job.step else "beginning")
     if restored.lineage:
-        source = Reason.of("from_checkpoint", number=restored.lineage, step=restored.step)
+        code = "script_from_checkpoint" if is_script else "from_checkpoint"
+        source = Reason.of(code, number=restored.lineage, step=restored.step)
     return Reason.of("trains" if ranks == 1 else "train", count=ranks, source=source)
 
 

@@ -53,6 +53,8 @@ def _record_resume_step(draft: Draft) -> None:
     report = get_last_report(draft.seen, draft.live.hosts[0])
     if report is not None and report.generation == draft.live.number and report.entered != draft.live.from_step:
         draft.generation = replace(draft.live, from_step=report.entered)
+        if draft.job.spec.depends_on_ranks and not draft.live.is_closing:
+            draft.explain(draft.job.phase.value, Reason.of("script_continues", step=report.entered))
 
 
 def _find_deadlock(draft: Draft) -> dict[int, Cause]:

@@ -16,11 +16,12 @@ from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.health.failure import CORRUPTION
-from service.control.state.job import Event, Job, Snapshot
+from service.control.state.job import Event, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.controller.resumption import seal_after_rows
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StorageMismatch, StoreUnavailable
+from service.store.continuation import CONTINUATION
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Checkpoint, Entry, read_summaries, select_valid_checkpoints
 from workers.common.wire.reports import HostReport, Record
@@ -154,6 +155,16 @@ class Records:
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)
+        self._announce_continuation(job, now)
+
+    def _announce_continuation(self, job: Job, now: datetime) -> None:
+        """Say where a stopped script continues. Only now are its last checkpoint and resume decision stored."""
+        restarts = job.ending is Phase.WAITING and job.desired_run != "cancel"
+        if not (restarts and job.spec.depends_on_ranks and job.step):
+            return
+        if not self._stores.continuations.is_announced(job.id, job.generation):
+            text = self._stores.continuations.load(job.id).describe()
+            self._stores.jobs.add_events(job.id, job.generation, [Event(CONTINUATION, text)], now)
 
 
 def _get_current_report(observed: HostSeen | None) -> HostReport | None:

@@ -12,6 +12,7 @@ from service.store.autoscaling import AutoscalingStore
 from service.store.bulk import BulkStore
 from service.store.capacity import CapacityStore
 from service.store.checkpoints import CheckpointStore
+from service.store.continuation import ContinuationStore
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.engine import Engines
@@ -44,6 +45,7 @@ class Stores:
     capacity_history: CapacityStore
     sweeps: SweepStore
     checkpoints: CheckpointStore
+    continuations: ContinuationStore
     storage: Storage
     """Used only through `tasks`, or in another thread."""
     storage_name: str
@@ -95,6 +97,7 @@ class Stores:
             CapacityStore(bulk),
             SweepStore(truth, bulk),
             CheckpointStore(truth),
+            ContinuationStore(truth),
             storage,
             name,
             tasks,

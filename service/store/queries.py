@@ -15,6 +15,7 @@ from service.control.state.replicas import locate_partition
 from service.errors import NotFound
 from service.store import tables as t
 from service.store.allocations import holders, jobs_by_node, merge_hidden_jobs
+from service.store.continuation import describe_continuation
 from service.store.disks import SCRATCH_KEY, Disk, DiskMonitor, add_disk_problem, describe_scratch, mark_etag
 from service.store.engine import autocommit, reading, writing
 from service.store.job_columns import encode_columns
@@ -123,6 +124,8 @@ class Queries(Repository):
             (annotated,) = _with_holders(connection, [dict(row)])
             discarded = _load_discarded(connection, [annotated])
             status = _build_status(annotated, load_generations(connection, [job])[job], discarded[job])
+            if text := describe_continuation(connection, status):
+                status |= columns_of("continuation", text)
         return add_disk_problem(status, self._disks.problem)
 
     def load(self, job: str) -> Job:
@@ -413,6 +416,7 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation], discar
     row["metrics"], row["non_finite_metrics"] = split_non_finite(row["metrics"])
     if why := _explain_missing_verdict(row):
         row |= {"conformance": str(why), "conformance_parts": why.parts}
+    row |= {"continuation": None, "continuation_parts": None}
     row["priority"] = row.pop("desired_priority") or row["spec"].get("priority", "normal")
     row["smaller_layout"] = None if row.pop("whole_layout") is None else row["layout"]
     if layout_from(row.pop("refused_layout")) == layout_from(row["desired_layout"]):

@@ -137,7 +137,7 @@ def test_exit_after_sigterm_is_not_success_and_pause_warns_of_a_rerun(muster, tm
     eventually(lambda: "RERUN" in muster.kinds(job), 60)
     strike_last(muster, job, signal.SIGTERM)
     eventually(lambda: muster.kinds(job).count("RERUN") > 1, 60)
-    assert "warning: progress that the script has not saved itself is lost" in cli(muster.home, "pause", job).stderr
+    assert "the script restarts from step 0" in cli(muster.home, "pause", job).stderr
     eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 60)
     hurry.touch()
     muster.client.wish(job, "resume")

@@ -32,6 +32,7 @@ class ResumeStatus(msgspec.Struct, frozen=True):
     reruns: bool = False
     problem: str = ""
     steps_total: int = 0
+    is_sink: bool = False
 
 
 @dataclass(slots=True)

@@ -66,6 +66,7 @@ class Training:
         """The step reports of this attempt. In sink mode, one report covers several steps."""
         self._is_skipped = False
         self._is_compiled = False
+        self._has_sink = False
         self._last_save: Save | None = None
         self._saved_step = attempt.step
         self._saved_at = time.monotonic()
@@ -89,6 +90,7 @@ class Training:
         self._cells.add(*call.cells)
         self._attempt.has_hooks = True
         self._call = call
+        self._has_sink |= call.is_sink
         self._is_compiled = False
         resumption = self._resumer.enter(len(self._places), call, self._job_step, self._joined())
         self._job_step = self._resumer.job_step
@@ -321,7 +323,10 @@ class Training:
     def _make_head(self, problem: str, is_apart: bool) -> dict[str, Any]:
         attempt = self._attempt
         networks, main = self._cells.networks()
-        status = ResumeStatus(attempt.work.job, attempt.is_inherited, self._reruns(problem), problem, self._steps_total)
+        reruns = self._reruns(problem)
+        status = ResumeStatus(
+            attempt.work.job, attempt.is_inherited, reruns, problem, self._steps_total, self._has_sink
+        )
         return {
             "trainings": msgspec.to_builtins(self._places),
             "ranks": len(attempt.plan.members),

@@ -32,7 +32,7 @@ from api.rest.body_limits import MAX_STRING_CHARACTERS
 from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_BODY
 from api.rest.schemas import Bundle, Submitted, Written
-from service.admission.checkpoints import explain_earlier_start
+from service.admission.checkpoints import explain_earlier_start, explain_ignored_start
 from service.admission.submission import check_steps_remain, check_submission, check_team, read_bundle
 from service.admission.supply import Supply
 from service.backend import Backend
@@ -315,6 +315,7 @@ def _report_submission(job: str | None, spec: JobSpec, back: Backend, start: Che
     if start is not None and back.queries.heads([source := start.manifest["job"]]):  # it may just have been deleted
         resumed += explain_rate_rise(back.queries.job(source)["spec"], spec, start)
         resumed += explain_earlier_start(spec.start_from, start, back.cleanup.checkpoints.load(source))
+        resumed += explain_ignored_start(start)
     warnings = [*resumed, *_collect_warnings(spec, back)]
     return Submitted(id=job, spec=spec, **format_warnings(warnings))
 

@@ -36,9 +36,12 @@ function showStory(job, drills) {
   byId("story").hidden = !parts.length;
 }
 
-/** Warn while a restart would lose a script's progress. */
+/** Warn while a restart would lose a script's progress. A new event does not reload the job, so it may be ahead. */
 function showRerun(job) {
-  const event = TERMINAL.includes(job.phase) ? null : reported.rerun;
+  const isCurrent = job.continuation && job.continuation_parts.kind !== "stop_undecided";
+  const continuation = isCurrent ? { text: job.continuation, text_parts: job.continuation_parts } : null;
+  const rerun = TERMINAL.includes(job.phase) ? null : reported.rerun && (continuation ?? reported.rerun);
+  const event = job.phase === "WAITING" && isPlainScript(job.spec) ? continuation ?? rerun : rerun;
   patch(byId("rerun"), event ? [translateMessage(event.text, event.text_parts)] : []);
   byId("rerun").hidden = !event;
 }

@@ -46,12 +46,21 @@ def end_stopped_generation(draft: Draft, otherwise: Reason) -> None:
     if is_out_of_time(draft):
         drain(draft, Phase.FAILED, TIMEOUT, describe_timeout(job), failure=build_timeout_failure(job))
     elif job.desired_paused:
-        drain(draft, Phase.WAITING, PAUSED, Reason.of("paused_starting") if is_starting else paused_at(draft.job, step))
+        reason = Reason.of("paused_starting") if is_starting else describe_pause(draft, step)
+        drain(draft, Phase.WAITING, PAUSED, reason)
     elif job.is_suspended:
         reason = Reason.of("suspended_starting") if is_starting else Reason.of("suspended", step=step)
         drain(draft, Phase.WAITING, SUSPENDED, reason, queued_at=draft.now)
     else:
         drain(draft, Phase.WAITING, "RESCALE", otherwise)
+
+
+def describe_pause(draft: Draft, step: int) -> Reason:
+    """Return why a paused job waits. Only a job that Muster can resume is said to continue."""
+    may_be_rerun = draft.job.spec.depends_on_ranks and not draft.snapshot.is_resumable
+    if may_be_rerun and not draft.job.is_trial:
+        return Reason.of("script_paused", step=step)
+    return paused_at(draft.job, step)
 
 
 def exclude_downtime(draft: Draft) -> None:
@@ -80,7 +89,8 @@ def describe_timeout(job: Job) -> Reason:
         return Reason.of("max_runtime_too_short", seconds=seconds)
     if job.spec.is_tokenizing:  # it has no checkpoint to resume from
         return Reason.of("max_runtime_tokenizing", seconds=seconds, job=job.id)
-    return Reason.of("max_runtime_reached", seconds=seconds, job=job.id)
+    reason = Reason.of("max_runtime_reached", seconds=seconds, job=job.id)
+    return Reason.of("if_script_resumes", advice=reason) if job.spec.is_plain_script else reason
 
 
 def build_timeout_failure(job: Job) -> Json:

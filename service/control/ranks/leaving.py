@@ -150,5 +150,7 @@ def release_hosts(draft: Draft) -> bool:
     reason = Reason.of("saved_and_waits", why=draft.live.why, step=draft.committed_step)
     if draft.job.spec.is_tokenizing:  # it saves no checkpoint
         reason = Reason.of("tokenizing_waits", why=draft.live.why)
+    elif draft.job.spec.is_plain_script:  # a CONTINUATION event follows, once its last records are stored
+        reason = Reason.of("script_stopped", why=draft.live.why, step=draft.committed_step)
     end_stopped_generation(draft, reason)
     return True

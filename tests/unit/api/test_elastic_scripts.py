@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from service.admission.checkpoints import explain_ignored_start
 from service.admission.sweeps import SweepSpec, build_jobs
 from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
@@ -20,6 +21,7 @@ from workers.common.local_spec import LocalRefused, checked
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
+from workers.common.storage.lineage import Checkpoint
 from workers.common.wire.features import Feature
 
 muster = test_aliases.muster
@@ -152,6 +154,24 @@ def test_the_status_shows_the_global_batch_size_or_what_a_restart_loses(bench, m
     sizes = Event("NOTE", Reason.of("elastic_adopted", workers=2, size=16, batch=32, steps=10))
     assert "global batch size 32" in muster("status", start(bench, ELASTIC, sizes))
     rerun = Event("RERUN", expand(compact("heard_resume_left_alone", compact("heard_resume_sink"))))
-    assert "warning: after a restart" in muster("status", start(bench, PLAIN, rerun))
+    assert "warning: after a pause" in muster("status", start(bench, PLAIN, rerun))
     retracted = Event("RESUMABLE", Reason.of("heard_resume_resumes"))
-    assert "warning: after a restart" not in muster("status", start(bench, PLAIN, rerun, retracted))
+    assert "warning: after a pause" not in muster("status", start(bench, PLAIN, rerun, retracted))
+
+
+@pytest.mark.parametrize("request_words", [("pause",), ("scale", "1")], ids=lambda words: words[0])
+def test_a_request_that_stops_a_script_says_which_steps_are_lost(bench, muster, request_words):
+    command, *arguments = request_words
+    fields = PLAIN | {"ranks": {"initial": 2, "min": 1}}
+    rerun = Event("RERUN", expand(compact("heard_resume_left_alone", compact("heard_resume_sink"))))
+    assert "steps 1 to 5 are lost" in " ".join(muster(command, start(bench, fields, rerun), *arguments).split())
+    resumable = Event("RESUMABLE", Reason.of("heard_resume_resumes"))
+    assert "warning" not in muster(command, start(bench, fields, resumable), *arguments)
+
+
+@pytest.mark.parametrize(
+    ("status", "warns"),
+    [({"is_sink": True}, True), ({"problem": compact("heard_resume_sink")}, True), ({"is_sink": False}, False)],
+)
+def test_a_clone_is_warned_of_a_checkpoint_that_it_cannot_use(status, warns):
+    assert bool(explain_ignored_start(Checkpoint(1, 1, 40, {"head": {"resume": status}}))) == warns

@@ -79,6 +79,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `CHECKPOINT_SKIPPED` | A restore skipped a damaged checkpoint and used an older one. |
 | `CHECKPOINT_KEPT` | Retention kept old checkpoints, because the newer ones or the storage failed a check. |
 | `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
+| `CONTINUATION` | A script has stopped or failed: the step from which it continues, and the steps that are lost. |
 | `CONFORMANCE` | The [comparison with plain MindSpore](../concepts/conformance.md) has begun, ended or been skipped. |
 | `TRANSPORT` | Whether ranks exchange tensors through the host or [with HCCL](../decisions/hccl.md), and why. |
 | `ANOMALY` | A [bad step](../guides/diagnosis.md#handling-bad-steps) was not applied. |

@@ -112,7 +112,7 @@ def test_hosts_are_released_after_the_save() -> None:
     reported = {number: report(number, "stopped", received=2, step=9, lived=2, entered=9) for number in (1, 2)}
     decision = turn(running(desired_ranks=1), reported, closing(), now=3)
     assert (decision.job.phase, decision.job.ending, decision.job.step) == (Phase.DRAINING, Phase.WAITING, 9)
-    assert has_code(decision.job.reason, "saved_and_waits", step=9)
+    assert has_code(decision.job.reason, "script_stopped", step=9)
     assert decision.closed[0].outcome == "RESCALE"
 
 

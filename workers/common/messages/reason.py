@@ -91,6 +91,20 @@ def kind_of(text: str) -> str:
     return str((parts_of(text) or {}).get("kind", ""))
 
 
+def get_argument(text: str, name: str) -> Reason:
+    """Return a message that is an argument of another, or an empty message if there is none of this name."""
+    return Reason(*_deserialize((parts_of(text) or {}).get("values", {}).get(name, "")))
+
+
+def _deserialize(value: Any) -> tuple[str, Json | None]:
+    if not isinstance(value, dict):
+        return str(value), None
+    if value["kind"] not in MESSAGES:  # from a host of a later release
+        return value["kind"], None
+    arguments = {name: Reason(*_deserialize(item)) for name, item in value["values"].items()}
+    return str(Reason.of(value["kind"], **arguments)), value
+
+
 def kinds_in(text: str) -> frozenset[str]:
     """Return the codes of a message and of all messages nested in it."""
     return frozenset(message["kind"] for message in walk(parts_of(text)))

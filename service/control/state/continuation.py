@@ -1,0 +1,175 @@
+"""Derivation of the step from which a job's next start continues, and of the progress that it loses.
+
+A script's ranks decide whether Muster's checkpoints are used (workers/script/resuming.py), and report each decision as
+an event. Every message about a restart takes its answer from here.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from enum import Enum
+
+from workers.common.messages.reason import NOTHING, Reason, get_argument, kind_of, kinds_in
+from workers.common.spec.model import JobSpec
+
+OWN_RESUME_CODES = frozenset({"heard_resume_reads_own_output", "heard_resume_other_request"})
+"""Causes of a rerun which show that the script resumes itself."""
+FUTURE_RERUN_REMEDIES = {"heard_resume_reruns": "remedy_force_resume", "heard_resume_reruns_call": "remedy_elastic"}
+"""Decisions that apply only to later checkpoints, and that `resume: muster` overrides."""
+
+
+class Source(Enum):
+    """What a job's next start continues from."""
+
+    CHECKPOINT = "checkpoint"
+    BEGINNING = "beginning"
+    SCRIPT = "script"
+    """The script's own checkpoint."""
+    OUTPUT = "output"
+    """The finished parts of a tokenization job."""
+
+
+@dataclass(frozen=True, slots=True)
+class LatestCheckpoint:
+    """The newest of a job's checkpoints that is neither deleted nor damaged."""
+
+    step: int
+    recorded_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeDecision:
+    """A RESUMABLE or RERUN event."""
+
+    reruns: bool
+    text: Reason
+    recorded_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptRun:
+    """One generation in which a script has trained."""
+
+    from_step: int
+    ended_step: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Continuation:
+    """Where a job's next start continues."""
+
+    source: Source
+    step: int | None
+    """None if Muster does not know it."""
+    reached_step: int
+    """The highest step that the job has completed."""
+    keeps_progress: bool | None
+    """Whether the start is beyond step 0. None if only the script's next start can show that."""
+    is_script: bool = False
+    is_rerun: bool = False
+    """Whether Muster's checkpoints are not used, including one that a stop would save."""
+    is_undecided: bool = False
+    """Whether the script has not yet shown if Muster can resume it."""
+    why: Reason = NOTHING
+    """The cause of a rerun."""
+    remedy: Reason = NOTHING
+    clone_step: int | None = None
+    """The step from which `muster clone --resume` continues, if it can."""
+
+    def describe(self) -> Reason:
+        """Say where the job continues, and which steps are lost."""
+        start = self._describe_start()
+        if self.step is not None and self.step < self.reached_step:
+            code = "loses_one_step" if self.step + 1 == self.reached_step else "loses_steps"
+            start = Reason.of(code, start=start, first=self.step + 1, last=self.reached_step)
+        if self.is_script and self.source is not Source.SCRIPT and self.keeps_progress is not False:
+            start = Reason.of("unless_own_checkpoint", start=start)
+        if self.why:
+            start = Reason.of("rerun_because", start=start, why=self.why)
+        return Reason.all([start, self.remedy]) if self.remedy else start
+
+    def _describe_start(self) -> Reason:
+        match self.source:
+            case Source.OUTPUT:
+                return Reason.of("continues_from_output")
+            case Source.SCRIPT:
+                return Reason.of("continues_from_own")
+            case Source.BEGINNING:
+                return Reason.of("continues_as_rerun" if self.is_rerun else "continues_without_checkpoint")
+        if self.step is None:
+            return Reason.of("continues_from_source")
+        return Reason.of("continues_from_checkpoint", step=self.step)
+
+    def describe_stop(self) -> Reason:
+        """Say what a training job loses if it saves and stops now, or return an empty message if it loses nothing."""
+        if self.is_rerun:
+            return Reason.of("after_stop", continuation=self.describe())
+        return Reason.of("stop_undecided") if self.is_undecided else NOTHING
+
+
+def find_continuation(
+    spec: JobSpec,
+    reached_step: int,
+    checkpoint: LatestCheckpoint | None,
+    decisions: Sequence[ResumeDecision] = (),
+    runs: Sequence[ScriptRun] = (),
+) -> Continuation:
+    """Return where a job continues. `decisions` and `runs` are a script's latest ones, newest first."""
+    if spec.is_tokenizing:
+        return Continuation(Source.OUTPUT, None, reached_step, keeps_progress=reached_step > 0)
+    resumed = _continue_from_checkpoint(spec, reached_step, checkpoint)
+    if not spec.is_plain_script:
+        return resumed
+    if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
+        decisions = [each for each in decisions if "heard_resume_own_loop" not in kinds_in(each.text)]
+    rerun = _find_rerun(checkpoint, decisions)
+    if rerun is None and spec.resume != "script":
+        return replace(resumed, is_script=True, is_undecided=not decisions and checkpoint is None)
+    text = Reason.of("heard_resume_requested") if rerun is None else rerun.text
+    remedy = FUTURE_RERUN_REMEDIES.get(kind_of(text))
+    resumes_itself = _resumes_itself(text, runs)
+    return Continuation(
+        Source.SCRIPT if resumes_itself else Source.BEGINNING,
+        None if resumes_itself else 0,
+        reached_step,
+        keeps_progress=resumes_itself,
+        is_script=True,
+        is_rerun=True,
+        why=NOTHING if resumes_itself else get_argument(text, "why") or text,
+        remedy=Reason.of(remedy) if remedy and not resumes_itself else NOTHING,
+        clone_step=resumed.clone_step if remedy else None,
+    )
+
+
+def _continue_from_checkpoint(spec: JobSpec, reached_step: int, checkpoint: LatestCheckpoint | None) -> Continuation:
+    if checkpoint is not None:
+        step = checkpoint.step
+        return Continuation(Source.CHECKPOINT, step, reached_step, keeps_progress=step > 0, clone_step=step)
+    if spec.start_from is None:
+        return Continuation(Source.BEGINNING, 0, reached_step, keeps_progress=False)
+    first = spec.start_from.step if isinstance(spec.start_from.step, int) else None  # this checkpoint has no row
+    return Continuation(Source.CHECKPOINT, first, reached_step, keeps_progress=True, clone_step=first)
+
+
+def _find_rerun(checkpoint: LatestCheckpoint | None, decisions: Sequence[ResumeDecision]) -> ResumeDecision | None:
+    """Return the decision because of which the next start does not use the latest checkpoint, if any."""
+    if decisions and decisions[0].reruns:
+        return decisions[0]
+    for decision in decisions if checkpoint is not None else ():
+        if decision.reruns:  # a later RESUMABLE event applies only to checkpoints that do not exist yet
+            return decision
+        if checkpoint is not None and decision.recorded_at <= checkpoint.recorded_at:
+            break
+    return None
+
+
+def _resumes_itself(decision: Reason, runs: Sequence[ScriptRun]) -> bool | None:
+    """Return whether a script that is rerun loads its own checkpoint, or None if no restart has shown that yet."""
+    if kinds_in(decision) & OWN_RESUME_CODES:
+        return True
+    if len(runs) < 2:
+        return None
+    has_hooks = "heard_resume_own_loop" not in kinds_in(decision)
+    if runs[0].from_step > 0:  # with hooks, this is a start from Muster's checkpoint
+        return None if has_hooks else True
+    return False

@@ -1,0 +1,76 @@
+"""Where a job continues, by its checkpoints and by the decisions that its ranks have reported."""
+
+import pytest
+
+from service.control.state.continuation import LatestCheckpoint, ResumeDecision, ScriptRun, Source, find_continuation
+from tests.builders import at, job
+from tests.messages import has_code
+from tests.unit.service.test_scripts import script
+from workers.common.messages.compact import compact, expand
+from workers.common.messages.reason import Reason, kind_of, kinds_in
+
+SAVED = LatestCheckpoint(40, at(10))
+
+
+def decision(code, why, seconds):
+    text = compact(f"heard_resume_{code}", why and compact(f"heard_resume_{why}", "x"))
+    return ResumeDecision(code != "resumes", expand(text), at(seconds))
+
+
+RESUMES = decision("resumes", "", 1)
+DROPOUT = decision("reruns_call", "random_operator", 1)
+SINK = decision("left_alone", "sink", 1)
+OWN_LOOP = decision("left_alone", "own_loop", 20)
+READS_OWN = decision("left_alone", "reads_own_output", 20)
+REFUSED_AT_RESTART = [decision("resumes", "", 21), decision("rerunning", "file_lost", 20), RESUMES]
+FIRST = ScriptRun(0, 45)
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "decisions", "runs", "expected"),
+    [
+        (SAVED, [RESUMES], [FIRST], (Source.CHECKPOINT, 40, True, 40)),
+        (None, [], [FIRST], (Source.BEGINNING, 0, False, None)),
+        (SAVED, [DROPOUT], [FIRST], (Source.BEGINNING, 0, None, 40)),
+        (SAVED, [SINK], [FIRST], (Source.BEGINNING, 0, None, None)),
+        (SAVED, [SINK], [FIRST, FIRST], (Source.BEGINNING, 0, False, None)),
+        (SAVED, [READS_OWN, RESUMES], [FIRST, FIRST], (Source.SCRIPT, None, True, None)),
+        (None, [OWN_LOOP], [ScriptRun(30, 45), FIRST], (Source.SCRIPT, None, True, None)),
+        (None, [OWN_LOOP], [FIRST, FIRST], (Source.BEGINNING, 0, False, None)),
+        (SAVED, [OWN_LOOP, RESUMES], [FIRST], (Source.CHECKPOINT, 40, True, 40)),  # it still loads its data
+        (SAVED, REFUSED_AT_RESTART, [FIRST], (Source.BEGINNING, 0, None, None)),
+        (LatestCheckpoint(5, at(22)), REFUSED_AT_RESTART, [FIRST, FIRST], (Source.CHECKPOINT, 5, True, 5)),
+    ],
+)
+def test_a_script_continues_as_its_ranks_have_decided(checkpoint, decisions, runs, expected):
+    found = find_continuation(script(), 45, checkpoint, decisions, runs)
+    assert (found.source, found.step, found.keeps_progress, found.clone_step) == expected
+    assert ("continues_from_checkpoint" in kinds_in(found.describe())) == (found.source is Source.CHECKPOINT)
+
+
+def test_a_rerun_names_the_lost_steps_its_cause_and_a_remedy():
+    found = find_continuation(script(), 45, SAVED, [DROPOUT])
+    assert found.why == Reason.of("heard_resume_random_operator", name="x")
+    assert has_code(found.describe_stop(), "loses_steps", first=1, last=45)
+    assert {"heard_resume_random_operator", "remedy_elastic", "unless_own_checkpoint"} <= kinds_in(found.describe())
+
+
+def test_a_requested_rerun_needs_no_decision():
+    found = find_continuation(script(resume="script"), 45, SAVED)
+    assert (found.source, kind_of(found.why)) == (Source.BEGINNING, "heard_resume_requested")
+
+
+def test_the_decision_of_an_earlier_release_has_only_text():
+    assert find_continuation(script(), 45, SAVED, [ResumeDecision(True, Reason("old"), at(1))]).why == "old"
+
+
+def test_a_stop_loses_nothing_once_muster_can_resume_the_script():
+    assert kind_of(find_continuation(script(), 45, None).describe_stop()) == "stop_undecided"
+    assert not find_continuation(script(), 45, SAVED, [RESUMES]).describe_stop()
+
+
+def test_a_program_continues_from_its_latest_checkpoint():
+    spec = job().spec
+    assert has_code(find_continuation(spec, 45, SAVED).describe(), "loses_steps", first=41, last=45)
+    assert find_continuation(spec, 40, SAVED).describe() == Reason.of("continues_from_checkpoint", step=40)
+    assert find_continuation(spec, 45, None).keeps_progress is False
