@@ -1,7 +1,9 @@
 """The events and the status of a stopped script say where it continues."""
 
 import pytest
+from msgspec.structs import replace
 
+from service.control.effects import work_of
 from service.control.state.job import Event
 from service.store import tables as t
 from tests.builders import DIGEST
@@ -21,7 +23,9 @@ RESUMABLE = Event("RESUMABLE", Reason.of("heard_resume_resumes"))
     [(RERUN, "script_paused", "continues_as_rerun"), (RESUMABLE, "paused", "continues_from_checkpoint")],
     ids=["rerun", "resumable"],
 )
-def test_each_pause_says_where_the_script_continues(service, decision, paused, continues):
+def test_each_pause_says_where_the_script_continues(service, decision, paused, continues, monkeypatch):
+    # A fake rank takes its number of steps from its work, which has none for a script.
+    monkeypatch.setattr("service.controller.reconciler.work_of", lambda *given: replace(work_of(*given), steps=1000))
     script = {"name": "job", "bundle": DIGEST, "script": "train.py", "checkpoint": {"every_steps": 2}}
     service.back.requests.submit("job", JobSpec.model_validate(script), service.now)
     await_phase(service, "RUNNING")
