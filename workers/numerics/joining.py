@@ -35,6 +35,8 @@ class JointPass:
     """For each row, whether a label of its sample is at or after it. Other rows affect neither loss nor gradients."""
     sources: Array
     """For each row, the first one with the same values in the forward pass, as in a shared system prompt."""
+    is_own: Array
+    """For each row, whether its micro-batch has it in a separate pass too. `join_columns` adds the others."""
     claim_gradient: Claim
     totals: list[list[float]] = field(default_factory=list)
     """Each micro-batch's part of the loss, and then of its weight. The operator that sums them appends these."""
@@ -53,11 +55,18 @@ def find_sources(ids: Array, positions: Array, is_needed: Array) -> Array:
 
 
 @contextmanager
-def running_jointly(count: int, tokens: Sequence[Array], claim: Claim = lambda name: None) -> Iterator[JointPass]:
-    """Set PRESENT for a pass of a causal model. See ListTokens for `tokens`."""
+def running_jointly(
+    count: int, tokens: Sequence[Array], claim: Claim = lambda name: None, lengths: Sequence[int] = ()
+) -> Iterator[JointPass]:
+    """Set PRESENT for a pass of a causal model. See ListTokens for `tokens`.
+
+    `lengths` has each micro-batch's length before `join_columns`.
+    """
     ids, positions, has_label = tokens
     is_needed = np.logical_or.accumulate(has_label[:, ::-1], 1)[:, ::-1]
-    joint = JointPass(count, is_needed.ravel(), find_sources(ids, positions, is_needed), claim)
+    ends = np.repeat(lengths or [ids.shape[1]] * count, len(ids) // count)
+    is_own = np.arange(ids.shape[1]) < ends[:, None]
+    joint = JointPass(count, is_needed.ravel(), find_sources(ids, positions, is_needed), is_own.ravel(), claim)
     token = PRESENT.set(joint)
     try:
         yield joint

@@ -43,3 +43,11 @@ def test_only_needed_beginnings_with_equal_ids_and_positions_share_rows():
     assert joining.PRESENT.get() is None
     assert joint.sources.tolist() == [0, 1, 2, 3, 0, 1, 2, 7, 0, *range(9, 16)]
     assert np.flatnonzero(joint.is_needed).tolist() == [0, 1, 2, 4, 5, 6, 7, 8, 9]
+
+
+def test_a_pass_knows_the_rows_that_joining_has_added():
+    ids = np.zeros((4, 3), int)
+    with joining.running_jointly(2, [ids, ids, ids == 0], lengths=[2, 3]) as joint:
+        assert np.flatnonzero(~joint.is_own).tolist() == [2, 5]
+    with joining.running_jointly(1, [ids, ids, ids == 0]) as joint:
+        assert joint.is_own.all()

@@ -332,7 +332,8 @@ class PassRunner:
         arrays = join_columns([each.arrays for each in batches], self._hooks.joint_padding)
         batch = replace(batches[0], samples=len(arrays[0]), arrays=arrays, accumulate=accumulate)
         self.last_batch = arrays
-        with running_jointly(len(batches), self._hooks.list_tokens(*arrays), claim) as joint:
+        lengths = [each.arrays[0].shape[1] for each in batches]
+        with running_jointly(len(batches), self._hooks.list_tokens(*arrays), claim, lengths) as joint:
             self._backward(self._forward(batch, 0, 0.0), 0, len(batches), range(*node))
         losses, weights = joint.totals[:2]  # recomputation may add the same again
         return [BackwardResult(None, *each) for each in zip(losses, weights, strict=True)]

@@ -111,7 +111,8 @@ class BlockPartitioner:
             prepared.step.weight_exchange = executor.weight_exchange
         if kernels := self.loaded.hooks.cpu_kernels:
             prepared.step.model.hasher.list_block_squares = partial(kernels.list_block_squares, block=BLOCK)
-        if self._can_join_micro_batches(mesh):
+        # A fixed loss scale has a divisor for each pass, which decides what underflows.
+        if self._can_join_micro_batches(mesh) and not prepared.step.model.scales_mean:
             prepared.step.max_joint_tokens = self.memory.count_joint_tokens(mesh, self.loaded.hooks.max_joint_tokens)
         return replace(prepared, partitioner=self)
 

@@ -40,7 +40,12 @@ class RMSNorm(Operation):
             return d_x, None
 
         def write(rows: slice, out: Array) -> None:
-            self.kernels.differentiate_rms_norm(x[rows], weight, self._eps, d_y[rows], memory[rows], out)
+            summed = self.select_summed(rows, len(x))
+            d_summed = memory[summed]
+            self.kernels.differentiate_rms_norm(x[summed], weight, self._eps, d_y[summed], d_summed, out)
+            if summed is not rows:  # `d_summed` is then a copy
+                memory[rows] = 0
+                memory[summed] = d_summed
 
         d_weight, total = allocate(weight.shape, gradient)
         self.add_micro_batches(len(x), write, total)

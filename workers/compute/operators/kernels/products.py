@@ -120,7 +120,7 @@ class Linear(Operation):
     def _add_rows(self, x: Array) -> Tensor:
         ones = np.ones((len(x), 1), np.float32)
         total = np.empty((1, x.shape[1]), np.float32)
-        self.add_products(len(x), lambda rows: (ones[rows], x[rows]), total)
+        self.add_row_products(ones, x, total)
         return copy_to_tensor(total[0])
 
     def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:

@@ -135,7 +135,7 @@ class Operation(ABC):
     def add_micro_batches(self, count: int, write: Write, out: Array, add: Write | None = None) -> None:
         """Write a weight's gradient. `write` computes it for one micro-batch, given its range of the `count` rows.
 
-        `add` adds the same values instead, which saves a pass over memory.
+        `add` adds the same values instead, which saves a pass over memory. A sum in chains needs `select_summed`.
         """
         parts = self.joint.count if self.joint else 1
         size = count // parts
@@ -155,6 +155,28 @@ class Operation(ABC):
 
         write_subtree(0, parts, out)
 
+    def select_summed(self, rows: slice, count: int) -> slice | Array:
+        """Return those of a micro-batch's rows whose sum has the chains of a separate pass.
+
+        The tensor has `count` rows, one or more for each token. The padding of a joint pass has zero gradients, which
+        change no chain's sum. But it moves the rows of later samples, so that further chains would begin at others.
+        """
+        if self.joint is None or rows.stop - rows.start <= CHAIN:
+            return rows
+        per_token = count // len(self.joint.is_own)
+        is_own = self.joint.is_own[rows.start // per_token : rows.stop // per_token]
+        has_moved_rows = (is_own[1:] > is_own[:-1]).any()
+        return rows.start + np.flatnonzero(is_own.repeat(per_token)) if has_moved_rows else rows
+
+    def add_row_products(self, left: Array, right: Array, out: Array) -> None:
+        """Write leftᵀ right, for matrices with rows for all tokens."""
+
+        def select(rows: slice) -> tuple[Array, Array]:
+            summed = self.select_summed(rows, len(left))
+            return left[summed], right[summed]
+
+        self.add_products(len(left), select, out)
+
     def add_products(self, count: int, select: Callable[[slice], tuple[Array, Array]], out: Array) -> None:
         """Write the sum of leftᵀ right, for the matrices that `select` returns for each micro-batch."""
 
@@ -168,7 +190,7 @@ class Operation(ABC):
     def multiply_rows(self, left: Array, right: Array, weight: Tensor) -> Tensor:
         """Return leftᵀ right as a weight's gradient."""
         total, memory = self.allocate_gradient(weight)
-        self.add_products(len(left), lambda rows: (left[rows], right[rows]), memory)
+        self.add_row_products(left, right, memory)
         return total
 
     def allocate_gradient(self, weight: Tensor) -> tuple[Tensor, Array]:
