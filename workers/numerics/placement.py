@@ -65,6 +65,8 @@ class CallCost:
     is_recomputed: bool = False
     is_split: bool = False
     """Whether tensor-parallel ranks divide its tokens, and so its outputs."""
+    heap_growth_bytes: int = 0
+    """What a smaller micro-batch can add to `saved_bytes`. See workers/memory/heap.py."""
 
 
 @dataclass(frozen=True, slots=True)

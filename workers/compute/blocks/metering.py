@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from workers.compute.device.arrays import LINK
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
 from workers.compute.operators.tiles import TILE_SAMPLER
+from workers.memory.heap import SAVED_ACTIVATIONS
 from workers.numerics.placement import CallCost
 
 
@@ -17,11 +18,13 @@ class CallMeter:
 
     def __init__(self) -> None:
         read_pool(RESET_PEAK)
+        SAVED_ACTIVATIONS.clear()
         self.used_before = read_pool(USED)
         self._began = TILE_SAMPLER.read_clock()
         self._forward_seconds = 0.0
         self._partitioned_seconds = 0.0
         self._saved_bytes = 0
+        self._heap_growth_bytes = 0
         self._partitioned_bytes = 0
         self._sum_bytes = 0
         self._sums = 0
@@ -64,6 +67,7 @@ class CallMeter:
         """Record what the forward pass keeps. Without pool statistics, only its outputs are known."""
         self._forward_seconds = TILE_SAMPLER.read_clock() - self._began
         self._saved_bytes = max(output_bytes, read_pool(USED) - self._baseline + self._sum_bytes)
+        self._heap_growth_bytes = SAVED_ACTIVATIONS.estimate_growth()
 
     def end_backward(self) -> CallCost:
         """Return the measurements."""
@@ -76,6 +80,7 @@ class CallMeter:
             partitioned_share=self._partitioned_seconds / (self._forward_seconds or 1.0),
             sums=self._sums,
             is_split=bool(self._gathered_bytes),
+            heap_growth_bytes=self._heap_growth_bytes,
         )
 
     def _read_peak(self) -> int:

@@ -92,7 +92,7 @@ class BlockPartitioner:
             self._numeric_class = self.loaded.read_numeric_class()
         self.loaded.notes.extend(describe_fallbacks(self.program.blocks.fallbacks))
         self._repeats_bprop = may_correct_later_steps(self.program.blocks.separated)  # later steps may add classes
-        self.memory = MemoryPlanner(self.program, work)
+        self.memory = MemoryPlanner(self.program, work, has_mixed_sizes=self._has_mixed_sizes())
 
     def admit(self, mesh: Mesh, active: Prepared | None = None) -> StageRanges:
         """Return a layout's stage boundaries. Raises as MemoryPlanner.place does, or if the program forbids it."""
@@ -127,6 +127,12 @@ class BlockPartitioner:
         has_whole_network = mesh.layout.tensor == mesh.layout.stages == mesh.layout.weights == 1
         adds_along_tree = not is_compressed and self._work.accumulation_group_size == 1
         return bool(self.loaded.hooks.joint_padding) and has_whole_network and adds_along_tree
+
+    def _has_mixed_sizes(self) -> bool:
+        """Return whether micro-batches differ in their lengths, or the last of an epoch in its samples."""
+        program = self.loaded.program
+        has_mixed_lengths = program.largest_sample is not None or isinstance(program.dataset, Rollouts)
+        return has_mixed_lengths or len(self.loaded.sampling.list_ids_of_each_size()) > 1
 
     def _trace_training(self) -> None:
         loaded = self.loaded

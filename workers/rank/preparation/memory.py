@@ -20,6 +20,7 @@ from workers.data.rollouts import Rollouts
 from workers.memory.admission import HostMemory, check_device_layout, check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory, choose_hccl_scope, list_hccl_counts, list_hccl_ranks
 from workers.memory.fitting import fit_stages
+from workers.memory.heap import add_heap_growth
 from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
@@ -27,9 +28,12 @@ from workers.rollouts.memory import measure_rollouts
 
 
 class MemoryPlanner:
-    """Create it after the trace, before any weights are allocated."""
+    """Create it after the trace, before any weights are allocated.
 
-    def __init__(self, program: BlockProgram, work: Work) -> None:
+    `has_mixed_sizes` says whether some micro-batches have fewer tokens than the traced one.
+    """
+
+    def __init__(self, program: BlockProgram, work: Work, *, has_mixed_sizes: bool = False) -> None:
         self._program = program
         self._work = work
         self._node_bytes = read_node_memory()
@@ -45,7 +49,7 @@ class MemoryPlanner:
         dataset = program.blocks.network.program.dataset
         global_batch = work.shards * work.shard_batch
         self.profile = BlockProfile(
-            program.traced.trace,
+            add_heap_growth(program.traced.trace) if has_mixed_sizes else program.traced.trace,
             program.optimizers.state_bytes,
             process,
             work.shards,

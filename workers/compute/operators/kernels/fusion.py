@@ -17,6 +17,7 @@ from workers.compute.internals import autograd
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.kernels.arrays import Array, Shape
 from workers.kernels.bindings import Kernels
+from workers.memory.heap import SAVED_ACTIVATIONS
 
 from .tape import MAX_HEAP_ELEMENTS, RECORDER, Gradients, Operation, Value, read
 
@@ -117,5 +118,10 @@ def _identify(array: Array) -> int:
 
 def fuse(kernels: Kernels, function: Callable[[Value], Value], x: Value) -> Value:
     """Return function(x). It may only reshape what it computes from x, or pass that to operations."""
-    is_worthwhile = isinstance(x, Tensor) and read(x).size <= MAX_FUSED_ELEMENTS and not TILE_SAMPLER.is_sampling
-    return Fusion(kernels).run(function, x) if is_worthwhile else function(x)
+    if not isinstance(x, Tensor):
+        return function(x)
+    values = read(x)
+    if TILE_SAMPLER.is_sampling:
+        with SAVED_ACTIVATIONS.fusing(values.nbytes, MAX_FUSED_ELEMENTS / values.size):
+            return function(x)
+    return Fusion(kernels).run(function, x) if values.size <= MAX_FUSED_ELEMENTS else function(x)

@@ -18,6 +18,7 @@ from workers.compute.internals import autograd
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.kernels.arrays import Array, Shape, allocate_aligned
 from workers.kernels.bindings import CHAIN, Kernels
+from workers.memory.heap import SAVED_ACTIVATIONS
 from workers.numerics import joining
 from workers.numerics.reduction import split
 
@@ -209,12 +210,19 @@ class _Recorded(autograd.Function):  # type: ignore[misc]
         operation.wanted = [flag and (not isinstance(x, Parameter) or needs_gradient(x)) for x, flag in pairs]
         ctx.operation = operation
         output, saved = operation.forward(*inputs)
+        if TILE_SAMPLER.is_sampling:
+            _note_saved(saved)
         ctx.save_for_backward(*saved)
         return output
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> Gradients:
         return None, *ctx.operation.backward(gradients, *ctx.saved_tensors)
+
+
+def _note_saved(saved: Sequence[Tensor | None]) -> None:
+    for values in (read(each) for each in saved if is_tensor(each) and not isinstance(each, Parameter)):
+        SAVED_ACTIVATIONS.note(values.ctypes.data, values.nbytes, MAX_HEAP_ELEMENTS / max(1, values.size))
 
 
 @cache
