@@ -56,8 +56,8 @@ S3_SECRETS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 EVALUATIONS = 100
 MIN_EVALUATION_STEPS = 100
 CHECKPOINT_SECONDS = 600
-RETRY_BUDGETS = {"NODE_LOST": None, "RANK_CRASH": 50, "HANG": 50, "STARTUP": 20}
-"""Retry budgets count over a job's whole life, so the usual ones would end a long run on many nodes."""
+RETRY_BUDGETS = {"NODE_LOST": None}
+"""The other kinds keep their defaults, because a number here would count over the job's whole life."""
 STEPS_PER_BAD_STEP = 100
 """The default `anomaly.budget` is 1 % of the steps. Skipping as many leaves out only the very end of the cooldown."""
 MAX_BAD_STEPS = 1000

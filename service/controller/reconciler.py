@@ -26,8 +26,8 @@ from service.control.effects import (
     required_effects,
     work_of,
 )
-from service.control.health.failure import has_hccl_failed
 from service.control.health.nodes import MISCOMPUTES, OUTVOTED
+from service.control.health.retries import has_hccl_failed
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.lost_commits import recover_lost_commits
 from service.control.policies.stragglers import simulate_eviction
@@ -414,7 +414,7 @@ class Reconciler:
         work = self._stores.secrets.attach(work_of(snapshot.job, 0, self._stores.storage_name), snapshot.job)
         return {
             "nonce": self._stores.nonce(),
-            "has_hccl_failed": has_hccl_failed(snapshot.past),
+            "has_hccl_failed": has_hccl_failed(snapshot),
             "log_mib_per_hour": limits.log_mib_per_hour,
             "profile_events": limits.profile_events,
             "secrets": work.secrets,

@@ -297,7 +297,7 @@ def _load(
     current = next((item for item in reversed(loaded) if item.number == row["generation"]), None)
     planned = next((item for item in loaded if item.number > row["generation"] and item.state is PLANNED), None)
     drilled = set(connection.scalars(DRILLED_GENERATIONS, parameters))
-    highest_steps = accumulate((item.ended_step or 0 for item in loaded), max)
+    highest_steps = accumulate((_get_last_step(item, row["step"]) for item in loaded), max)
     # Neither a drill nor a bad node costs a retry.
     failures = tuple(
         PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause, highest_step)
@@ -324,6 +324,11 @@ def _load(
         message_from(row, "cause") if row["cause"] else NOTHING,
     )
     return Versioned(snapshot, row["version"], row["desired_version"], loaded)
+
+
+def _get_last_step(generation: Generation, job_step: int) -> int:
+    """Return the last step of a generation. One that has lost a rank ends only when its successor trains."""
+    return job_step if generation.state is GenerationState.LIVE else generation.ended_step or 0
 
 
 def _has_event(connection: Connection, job: str, event: Event) -> bool:

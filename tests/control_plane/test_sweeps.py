@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from structlog.testing import CapturingLogger
 
 from api.rest.sweep_views import build_leaderboard, summarize_sweep
-from service.control.health.failure import STALLED_CRASH_BUDGET
+from service.control.health.retries import STALLED_CRASH_BUDGET
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node
 from service.control.state.workers import Provider, WorkerBounds, WorkerGroup

@@ -27,7 +27,7 @@ from workers.tokens.locations import S3_URL, WILDCARD
 from workers.tokens.tokenizing.settings import Settings, TextSplit
 
 MIN_PART_BYTES = 1 << 10
-RETRY_BUDGETS = {"NODE_LOST": None, "RANK_CRASH": 20}
+RETRY_BUDGETS = {"NODE_LOST": None}
 """A restart repeats little work, and a large job runs on many nodes for days."""
 
 router = APIRouter()

@@ -1,20 +1,18 @@
-"""Failure classification and retry policy.
+"""Failure classification; retries.py decides whether and when the job retries.
 
 Pure functions of host observations and message codes. A lost peer (`PeerLost`) is a symptom, never the root cause.
 """
 
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from typing import assert_never
 
 from service.control.health.hang import describe_hang, find_hung_ranks
 from service.control.health.reported import AuditedHosts, read_audited_hosts
-from service.control.state.job import Generation, PastFailure, Snapshot
+from service.control.state.job import Generation, PastFailure
 from service.control.state.membership import quote_losses
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from workers.common.messages.reason import Reason, identify, kind_of, kinds_in
-from workers.common.spec.model import Backoff, JobSpec
 from workers.common.wire.reports import Exit, Failure, RankReport, Stuck
 
 DONE = ("finished", "stopped")
@@ -46,10 +44,6 @@ RETESTED = "node_retested"
 NO_HOSTS = AuditedHosts()
 EXTERNAL_SIGNALS = (9, 15)
 EXTERNAL_HANGS = ("stopped", "silent", "idle")
-MEMORY_BACKOFF = Backoff(initial=5)
-"""Memory pressure rarely clears within a second, and each retry uses up budget."""
-STALLED_CRASH_BUDGET = 10
-"""Retries of a sweep's trial that crashes without reaching a new step. An unlucky trial advances between crashes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,64 +197,3 @@ def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
         text = Reason.of("second_time", why=cause.text, step=cause.step)
         return Cause("USER", text, cause.step, cause.traceback, True)
     return cause
-
-
-def has_hccl_failed(past: Iterable[PastFailure]) -> bool:
-    """Return whether HCCL itself has made ranks exit. New ranks would not know that, and would try it again.
-
-    A faulty device also causes errors in HCCL's calls, so one of those must repeat without progress. A stall need not.
-    """
-    broken = [item for item in past if "hccl_broken" in kinds_in(item.cause)]
-    has_repeated = len({item.highest_step for item in broken}) < len(broken)
-    return has_repeated or any("hccl_stalled" in kinds_in(item.cause) for item in broken)
-
-
-def within_budget(spec: JobSpec, kind: str, past: Iterable[PastFailure]) -> bool:
-    """Return whether the retry budget allows one more failure of this kind."""
-    budget = spec.budget(kind)
-    return budget is None or sum(item.kind == kind for item in past) + 1 <= budget
-
-
-def _has_stalled(snapshot: Snapshot, kind: str) -> bool:
-    """Return whether a trial without a retry limit keeps crashing, so that its sweep would never end."""
-    if kind != "RANK_CRASH" or not snapshot.sweep or snapshot.job.spec.budget(kind) is not None:
-        return False
-    stalled = [item for item in snapshot.past if item.kind == kind and item.highest_step >= snapshot.job.step]
-    return len(stalled) >= STALLED_CRASH_BUDGET
-
-
-def is_last(snapshot: Snapshot, cause: Cause) -> bool:
-    """Return whether this failure ends the job. Injected faults do not count against the retry budget."""
-    if cause.is_excused:
-        return False
-    is_budget_spent = _has_stalled(snapshot, cause.kind) or not within_budget(
-        snapshot.job.spec, cause.kind, snapshot.past
-    )
-    if cause.is_final:
-        return True
-    return is_budget_spent and not snapshot.is_struck
-
-
-def delay(spec: JobSpec, kind: str, past: Iterable[PastFailure], more: int = 0) -> timedelta:
-    """Return the exponential backoff before the next generation or joining rank starts.
-
-    `more`: failures to count besides those in `past`, since they ended no generation.
-    """
-    backoff = spec.backoff.get(kind, MEMORY_BACKOFF if kind == "MEMORY" else Backoff())  # type: ignore[call-overload]
-    earlier = sum(item.kind == kind for item in past) + more
-    # A float with a bounded exponent: a failure without a budget may happen thousands of times.
-    return timedelta(seconds=min(backoff.most, backoff.initial * 2.0 ** min(earlier, 64)))
-
-
-def describe_budget(snapshot: Snapshot, cause: Cause) -> Reason:
-    """Describe the failure count and the retry budget for this kind of failure."""
-    if cause.is_excused:
-        return Reason.of("budget_unspent")
-    kind = cause.kind
-    budget = snapshot.job.spec.budget(kind)
-    count = sum(item.kind == kind for item in snapshot.past) + 1
-    if _has_stalled(snapshot, kind):
-        return Reason.of("budget_stalled", budget=STALLED_CRASH_BUDGET, step=snapshot.job.step)
-    if budget is None:
-        return Reason.of("no_budget", count=count, outcome=kind)
-    return Reason.of("budget", count=count, budget=budget, outcome=kind)

@@ -9,14 +9,12 @@ import msgspec
 
 from service.control.health.failure import (
     Cause,
-    delay,
-    describe_budget,
     describe_peer_losses,
     find_causes,
-    is_last,
     select_most_severe,
 )
 from service.control.health.nodes import UNREACHABLE
+from service.control.health.retries import choose_backoff, describe_budget, is_last
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.exclusions import excuse_node_faults
 from service.control.state.job import GenerationState, Host, HostState, Job, Phase
@@ -140,7 +138,7 @@ def fail(draft: Draft, cause: Cause) -> None:
             reason = Reason.of("failed_last", outcome=cause.kind, why=cause.text, count=counted)
         drain(draft, Phase.FAILED, cause.kind, reason, cause, failure=failure)
     else:
-        wait = delay(job.spec, cause.kind, draft.snapshot.past)
+        wait = choose_backoff(draft.snapshot, cause.kind)
         code = "script_restarting" if draft.job.spec.is_plain_script else "failed_again"  # it may be rerun from step 0
         reason = Reason.of(code, outcome=cause.kind, why=cause.text, count=counted)
         drain(draft, Phase.WAITING, cause.kind, reason, cause, not_before=draft.now + wait)

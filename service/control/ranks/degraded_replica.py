@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from service.control.health.failure import delay
+from service.control.health.retries import choose_backoff
 from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import (
     assign_standby,
@@ -123,7 +123,7 @@ def discard_standbys(draft: Draft, why: Reason) -> None:
     draft.emit("JOIN_FAILED", why)
     draft.close_next("SUPERSEDED", why)
     draft.hosts = tuple(assign_standby(draft, host, None) for host in draft.hosts)
-    wait = delay(draft.job.spec, "STARTUP", draft.snapshot.past)
+    wait = choose_backoff(draft.snapshot, "STARTUP")
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from service.control.health.failure import delay
 from service.control.health.node_faults import NodeFault, find_missing_feature, find_node_fault
+from service.control.health.retries import choose_backoff
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.exclusions import (
     describe_capacity,
@@ -119,7 +119,7 @@ def reject_host(draft: Draft, number: int, why: str) -> None:
         exclude_nodes(draft, fault)
     # All hosts since the last successful join were also rejected, and each one extends the backoff.
     refused = number - max(draft.live.hosts) - 1
-    wait = delay(draft.job.spec, "STARTUP", draft.snapshot.past, max(0, refused))
+    wait = choose_backoff(draft.snapshot, "STARTUP", max(0, refused))
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 

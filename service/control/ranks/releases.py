@@ -6,7 +6,7 @@ These checks rely only on what the hosts report. None of them repeats a step or 
 
 from dataclasses import replace
 
-from service.control.health.failure import delay
+from service.control.health.retries import compute_backoff
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import drain
 from service.control.ranks.joining import reject_host
@@ -29,7 +29,7 @@ def end_mixed_launch(draft: Draft) -> bool:
     # The backoff lets the controller read the nodes' releases. It grows with each launch that has not trained.
     before = draft.snapshot.before
     earlier_launches = draft.live.number - (before.number if before else 0) - 1
-    wait = delay(job.spec, "STARTUP", (), max(0, earlier_launches))
+    wait = compute_backoff(job.spec, "STARTUP", max(0, earlier_launches))
     drain(draft, Phase.WAITING, "RESCALE", why, not_before=draft.now + wait)
     return True
 

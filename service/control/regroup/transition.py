@@ -11,13 +11,10 @@ from datetime import timedelta
 from service.control.health.failure import (
     CORRUPTION,
     Cause,
-    delay,
-    describe_budget,
     find_causes,
-    is_last,
     select_most_severe,
-    within_budget,
 )
+from service.control.health.retries import choose_backoff, describe_budget, is_last, within_budget
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.lifecycle.exclusions import excuse_node_faults
@@ -254,7 +251,7 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
 
 
 def _can_retry_hang(draft: Draft) -> bool:
-    return within_budget(draft.job.spec, "HANG", draft.snapshot.past)
+    return within_budget(draft.snapshot, "HANG")
 
 
 def _wait_for_reports(draft: Draft) -> bool:
@@ -304,7 +301,7 @@ def _exclude_members(draft: Draft, causes: Mapping[int, Cause], cause: Cause) ->
     draft.record_faults(causes)
     draft.emit(cause.kind, Reason.of("counted", why=cause.text, count=describe_budget(draft.snapshot, cause)))
     emit_evidence(draft, causes.values())
-    wait = delay(draft.job.spec, cause.kind, draft.snapshot.past)
+    wait = choose_backoff(draft.snapshot, cause.kind)
     draft.job = replace(draft.job, not_before=draft.now + wait)
     if draft.next is not None:
         draft.close_next(cause.kind, cause.text)

@@ -9,7 +9,7 @@ import typer
 
 from api.cli.__main__ import app
 from api.cli.overview import HIDDEN_FLAGS
-from service.control.health.failure import MEMORY_BACKOFF
+from service.control.health.retries import MEMORY_BACKOFF
 from service.settings import ROOT
 from tests.unit.api.public_names import list_hidden_aliases
 from tests.unit.docs.errors_page import errors_page

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from service.control.decide import decide
-from service.control.health.failure import delay
 from service.control.health.nodes import UNREACHABLE
+from service.control.health.retries import compute_backoff
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
@@ -347,7 +347,7 @@ def test_when_no_rank_is_left_the_job_starts_again_from_a_checkpoint() -> None:
         decision.job.reason,
         "counted",
         why=pattern("crashed", rank=0, how="signal 9"),
-        count=pattern("budget", count=1, budget=5, outcome="RANK_CRASH"),
+        count=pattern("budget_in_a_row", count=1, budget=5, outcome="RANK_CRASH"),
     )
 
 
@@ -369,7 +369,7 @@ def test_the_budget_ends_a_job() -> None:
     past = tuple(PastFailure("RANK_CRASH", step, "rank 0 ended with signal 9 and no end record") for step in range(5))
     decision = turn(running(), live(), two_hosts(), {1: report(1), 2: killed(2)}, past=past)
     assert decision.job.ending is Phase.FAILED
-    assert has_code(decision.job.reason, "budget", count=6, budget=5)
+    assert has_code(decision.job.reason, "budget_in_a_row", count=6, budget=5)
 
 
 def test_a_program_that_does_not_import_is_never_retried() -> None:
@@ -535,7 +535,7 @@ def test_a_spec_with_one_rank_only_runs_with_one() -> None:
 
 
 def test_a_failure_without_a_budget_may_come_thousands_of_times() -> None:
-    assert delay(spec(), "PREEMPTED", (PastFailure("PREEMPTED", -1, "x"),) * 5000) == timedelta(seconds=60)
+    assert compute_backoff(spec(), "PREEMPTED", 5000) == timedelta(seconds=60)
 
 
 @pytest.mark.parametrize(

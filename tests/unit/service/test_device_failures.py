@@ -4,11 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from service.control.health.failure import find_causes, has_hccl_failed, select_most_severe
+from service.control.health.failure import find_causes, select_most_severe
 from service.control.health.nodes import NODE_FAILURE_KINDS
-from service.control.state.job import PastFailure
+from service.control.health.retries import has_hccl_failed
+from service.control.state.job import PastFailure, Snapshot
 from service.control.state.observation import Seen
-from tests.builders import live, report
+from tests.builders import job, live, report
 from workers.common.errors import DeviceUnusable, ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device import faults
@@ -57,7 +58,11 @@ def test_a_rank_that_cannot_abort_a_transfer_is_lost_and_its_node_is_not_blamed(
     past = [PastFailure("NODE_LOST", 3, causes[1].text)]
     cause = select_most_severe(causes.values(), past)
     assert (cause.kind, cause.is_final) == ("NODE_LOST", False)
-    assert not has_hccl_failed(past)
+    assert not avoids_hccl(past)
+
+
+def avoids_hccl(past):
+    return has_hccl_failed(Snapshot(job(step=past[-1].highest_step), None, (), tuple(past)))
 
 
 def test_the_failure_that_has_interrupted_a_transfer_is_the_cause():
@@ -69,10 +74,10 @@ def test_the_failure_that_has_interrupted_a_transfer_is_the_cause():
 def test_ranks_that_replace_those_of_a_stalled_transfer_do_not_use_hccl():
     stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
     [cause] = find_causes(live(hosts=(1,)), (1,), Seen({1: strand(stall)})).values()
-    assert has_hccl_failed([PastFailure("NODE_LOST", -1, cause.text)])
+    assert avoids_hccl([PastFailure("NODE_LOST", -1, cause.text)])
 
 
 @pytest.mark.parametrize(("steps", "has_failed"), [([5], False), ([5, 900], False), ([5, 900, 900], True)])
 def test_an_error_that_a_device_may_have_caused_must_repeat_to_end_the_use_of_hccl(steps, has_failed):
     error = Reason.of("hccl_broken", why=Reason.of("hccl_call_failed", name="aclrtQueryEventStatus", status=507010))
-    assert has_hccl_failed([PastFailure("NODE_LOST", -1, error, step) for step in steps]) == has_failed
+    assert avoids_hccl([PastFailure("NODE_LOST", -1, error, step) for step in steps]) == has_failed

@@ -89,7 +89,7 @@ def test_survivors_are_planned_immediately_and_no_other_host_ends() -> None:
     kinds = [(event.kind, event.text) for event in decision.events]
     assert (
         "RANK_CRASH",
-        Reason.of("crashed", rank=1, how="signal 9") + " (RANK_CRASH failure 1, retry limit 5)",
+        Reason.of("crashed", rank=1, how="signal 9") + " (RANK_CRASH failure 1 in a row, retry limit 5)",
     ) in kinds
 
 

@@ -365,7 +365,7 @@ class Backoff(Section):
     """Exponential backoff before a restart."""
 
     initial: Seconds = 0.2
-    """Delay after the first failure, in seconds. Doubles with each further failure."""
+    """Delay after the first failure, in seconds. Doubles with each further failure in a row."""
     most: Seconds = 60
     """Maximum delay, in seconds."""
 
@@ -418,7 +418,7 @@ class Limits(Section):
 
 BUDGETS = {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
 BUDGETS |= {"CORRUPTION": 3, "DISK": None}
-"""Default retry budget per failure kind. None means unlimited."""
+"""Default retry budget per failure kind, for failures in a row. None means unlimited."""
 PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
 """Fields that programs require, with the placeholder values that script jobs get."""
 SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
@@ -580,9 +580,11 @@ class JobFields(Section):
     replay_of: Annotated[Text | None, HIDDEN] = None
     """The job that this one recomputes. Only `muster replay` and `muster verify` set it."""
     budgets: dict[FailureKind, Count | None] = {}
-    """Retry budget: the number of failures of each kind that the job tolerates. null: unlimited."""
+    """Retry budget: the number of failures of each kind that the job tolerates in its whole life. null: unlimited.
+    A kind that you omit has a default budget, which counts only failures in a row.
+    """
     backoff: dict[FailureKind, Backoff] = {}
-    """Exponential restart backoff per failure kind: `initial` seconds, doubled after each failure, up to `most`."""
+    """Restart backoff per failure kind: `initial` seconds, doubled after each failure in a row, up to `most`."""
     start_from: StartFrom | None = None
     """Resume from another job's checkpoint, including its step, optimizer state and data position. shards,
     shard_batch, seed and shuffle must match that job.

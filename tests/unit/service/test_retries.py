@@ -1,0 +1,43 @@
+"""Which failures count against a default retry budget, and lengthen the backoff."""
+
+import pytest
+
+from service.control.health.retries import choose_backoff, count_failures_in_row, has_hccl_failed
+from service.control.state.job import GenerationSpeed, PastFailure, Snapshot
+from tests.builders import job
+from workers.common.messages.reason import Reason
+
+DAY_IN_STEPS = 86_400
+
+
+def build_snapshot(steps, step, kind="RANK_CRASH", step_seconds=1.0, cause="x"):
+    past = tuple(PastFailure(kind, -1, cause, each) for each in steps)
+    speeds = (GenerationSpeed(2, 10, 10 * step_seconds, 0, 0),)
+    return Snapshot(job(step=step), None, (), past, generation_speeds=speeds)
+
+
+@pytest.mark.parametrize(
+    ("steps", "step", "step_seconds", "count"),
+    [
+        ([100], 119, 1, 1),
+        ([100], 120, 1, 0),
+        ([0, 19, 38, 57], 76, 1, 4),
+        ([0, 20, 39], 39, 1, 2),
+        ([100], 102, 600, 1),
+        ([100], 103, 600, 0),
+        ([100], 101, 7200, 1),
+        ([100], 102, 7200, 0),
+    ],
+)
+def test_twenty_new_steps_or_half_an_hour_of_them_end_a_row(steps, step, step_seconds, count):
+    snapshot = build_snapshot(steps, step, step_seconds=step_seconds)
+    assert count_failures_in_row(snapshot, "RANK_CRASH") == count
+    assert choose_backoff(snapshot, "RANK_CRASH").total_seconds() == 0.2 * 2**count
+    assert count_failures_in_row(snapshot, "HANG") == 0
+
+
+@pytest.mark.parametrize(("step", "is_remembered"), [(DAY_IN_STEPS - 1, True), (DAY_IN_STEPS, False)])
+def test_failed_audits_and_a_stall_of_hccl_count_for_a_day_of_new_steps(step, is_remembered):
+    assert count_failures_in_row(build_snapshot([0], step, "CORRUPTION"), "CORRUPTION") == is_remembered
+    stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
+    assert has_hccl_failed(build_snapshot([0], step, "NODE_LOST", cause=stall)) == is_remembered
