@@ -5,30 +5,36 @@ A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its 
 
 The subfolder `paused` holds a second installation, with a paused job for each way of training, a paused branch and a
 paused sweep. Its node has an emulated NPU. `isolated` holds a third one, which runs with `--isolation teams`.
-Copy this package and tests/programs/combined into that release's tree (`git archive`), and run it there as root.
-Then record the results of that release; see recorded.py.
+`launch` holds the home directory of a `muster launch` that a signal has stopped.
+Copy this package and tests/programs/combined into that release's tree (`git archive`), build its kernels, and run the
+generator there as root. Then record the results of that release; see recorded.py.
 """
 
 import io
 import json
+import math
 import os
 import shutil
 import signal
+import socket
 import sqlite3
+import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Collection
 from contextlib import closing, nullcontext
 from pathlib import Path
 
-from service.settings import ROOT, Settings
+from service.presence import SAVED_DATABASES
+from service.settings import ROOT, Settings, load_settings
+from service.store.archive import SETTINGS
 from service.store.backup import back_up
 from service.store.ownership import MARKER
 from tests.eventually import eventually
 from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.finetunes import describe_finetunes
-from tests.migrations.releases import emulate_npu, run_service
-from tests.service_fixture import DIGITS, Muster
+from tests.migrations.releases import build_environment, emulate_npu, run_service
+from tests.service_fixture import DIGITS, Json, Muster
 from tests.tiny_chat_model import write_model
 from tests.token_sources import write_source
 from workers.common.local_spec import read_spec
@@ -55,6 +61,13 @@ ROLLBACK_PAUSE_STEP = 41
 AUDIT = {"audit": 0.2, "ranks": TWO_RANKS, "keep_best": {"metric": "eval_loss"}, "evaluate_every": 4, "steps": 40}
 SWEEP = {"space": {"params.learning_rate": [0.0001, 0.02, 0.001]}, "method": "halving", "rungs": 2, "parallel": 1}
 TEAM = "vision"
+KERNEL_JOBS = {"kernels": {"lora": 0, "ranks": 2}, "kernels-lora": {"lora": 2, "ranks": 1}}
+"""The options of the jobs that `muster finetune` creates. Only these use the CPU kernels."""
+ELASTIC_PAUSE_STEP = 14
+"""In the third epoch, so that the callbacks have saved two checkpoints."""
+LAUNCHED = ["submit", "program", "--set=execution=eager", "--set=checkpoint.every_steps=10", "--set=pace_ms=300"]
+"""The command of `muster launch`, which runs in KEPT. Later allocations must repeat it, with the same files."""
+LAUNCH_RECORD = "launch.json"
 NEW_MODEL = {"model_type": "qwen3", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "head_dim": 4}
 NEW_MODEL |= {"num_attention_heads": 2, "num_key_value_heads": 1, "tie_word_embeddings": True}
 PRETRAINING = {"steps": 20, "length": 8, "global_batch_size": 4, "micro_batch_size": 2, "validation_samples": 2}
@@ -87,18 +100,46 @@ def live(muster: Muster) -> list[str]:
 
 def pause_jobs(muster: Muster) -> list[str]:
     """Pause a job of each kind in the middle of training, and return them."""
-    jobs = [*pause_finetunes(muster), *pause_pretraining(muster)]
+    jobs = [*pause_scripts(muster), *pause_kernel_jobs(muster), *pause_finetunes(muster), *pause_pretraining(muster)]
     jobs += [
         pause_job(muster, muster.submit(KEPT / "program", name=name, pace_ms=PACE_MS, **fields))
         for name, fields in VARIANTS.items()
     ]
     jobs.append(pause_job(muster, submit_lora(muster)))
-    jobs.append(pause_job(muster, muster.client.run(KEPT / "script" / "train.py", ranks=2, name="script")["id"]))
     rollback = muster.submit(COMBINED, name="rollback", pace_ms=2 * PACE_MS, **ROLLBACK)
     jobs.append(pause_job(muster, rollback, ROLLBACK_PAUSE_STEP))
     assert muster.kinds(rollback).count("ANOMALY") == 1, "rollback was paused too late; use an idle machine"
     jobs.append(pause_job(muster, muster.submit(COMBINED, name="audit", pace_ms=PACE_MS, **AUDIT), 13))
     return [*jobs, *pause_sweep(muster)]
+
+
+def pause_scripts(muster: Muster) -> list[str]:
+    """Pause a script that calls `Model.train`, one with a custom loop and an elastic one, and return them."""
+
+    def submit(name: str, **fields) -> str:
+        return muster.client.run(KEPT / name / "train.py", name=name, **fields)["id"]
+
+    return [
+        pause_job(muster, submit("elastic", ranks=2, elastic=True), ELASTIC_PAUSE_STEP),
+        pause_job(muster, submit("loop")),
+        pause_job(muster, submit("script", ranks=2)),
+    ]
+
+
+def pause_kernel_jobs(muster: Muster) -> list[str]:
+    """Pause fine-tunes with the defaults of `muster finetune`. The model is uploaded, so it is stored too."""
+    model = write_model(muster.home / "qwen")
+    chats = RECIPE / "chats.jsonl"
+    jobs = []
+    common = {"steps": 10, "global_batch_size": 4, "learning_rate": 0.003, "device": "cpu"}
+    for name, options in KERNEL_JOBS.items():
+        spec = muster.client.finetune(model, chats, dry_run=True, **common, **options)["spec"]
+        assert spec["params"]["kernels"]
+        del spec["bundle"]
+        spec["params"] |= {"model": model.name, "data": chats.name}
+        spec |= {"name": name, "data": {path.name: str(path) for path in (model, chats)}, "pace_ms": 4 * PACE_MS}
+        jobs.append(pause_job(muster, muster.client.submit(spec, RECIPE)["id"], 2))
+    return jobs
 
 
 def pause_finetunes(muster: Muster) -> list[str]:
@@ -173,16 +214,17 @@ def pause_job(muster: Muster, job: str, step: int = 3) -> str:
     eventually(lambda: muster.client.job(job)["phase"] in ("WAITING", "SUCCEEDED", "FAILED"), TIMEOUT_SECONDS)
     found = muster.client.job(job)
     assert found["phase"] == "WAITING", found["reason"]
-    assert 0 < found["step"] < found["steps_total"], f"{found['name']} was paused too late; use an idle machine"
+    last = found["steps_total"] or math.inf  # a custom loop does not report its length
+    assert 0 < found["step"] < last, f"{found['name']} was paused too late; use an idle machine"
     return job
 
 
-def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str]) -> None:
+def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str], databases: str = "") -> None:
     """Copy the databases, without this machine's names, and the stored files of some jobs."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for name in FILES:
-        with closing(sqlite3.connect(home / name)) as source:
+        with closing(sqlite3.connect(home / databases / name)) as source:
             source.execute("VACUUM INTO ?", (str(folder / name),))
         forget_names(folder / name, names)
     pack_storage(home, folder, jobs, names)
@@ -190,9 +232,7 @@ def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str])
 
 def pack_storage(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str]) -> None:
     """Archive the storage with the files of some jobs, and without this machine's paths in its owner's marker."""
-    marker = (home / "storage" / MARKER).read_bytes()
-    for old, new in names.items():
-        marker = marker.replace(old.encode(), new.encode())
+    marker = replace_names((home / "storage" / MARKER).read_text(), names).encode()
     entry = tarfile.TarInfo(f"storage/{MARKER}")
     entry.size = len(marker)
     with tarfile.open(folder / "storage.tar.xz", "w:xz") as archive:  # unlike gzip, it finds repeated tensors
@@ -226,15 +266,24 @@ def _nameless(item: tarfile.TarInfo, jobs: Collection[str]) -> tarfile.TarInfo |
     return item
 
 
-def archive(home: Path, folder: Path) -> None:
+def archive(folder: Path, settings: Json) -> None:
     """Put an archive of the release's own `muster backup` in place of the databases."""
-    settings = {"home": "/srv/muster"}
-    if isolation := json.loads((home / "settings.json").read_text()).get("isolation"):
-        settings["isolation"] = isolation
-    (folder / "settings.json").write_text(json.dumps(settings))
+    (folder / SETTINGS).write_text(json.dumps(settings))
     back_up(Settings(home=folder), folder / "backup.tar.gz")
-    for name in (*FILES, "settings.json"):
+    for name in (*FILES, SETTINGS):
         (folder / name).unlink()
+
+
+def replace_names(text: str, names: dict[str, str]) -> str:
+    for old, new in names.items():
+        text = text.replace(old, new)
+    return text
+
+
+def name_places(place: Path, code: Path) -> dict[str, str]:
+    """Return the replacements for the paths and the host name of a temporary installation."""
+    paths = {str(code): "/opt/muster", str(place / "home"): "/srv/muster", str(place): "/srv"}
+    return paths | {f'"{socket.gethostname()}"': '"node-a"'}
 
 
 def store_installation(
@@ -244,10 +293,34 @@ def store_installation(
     with public_folder() as place, emulate_npu(place) if has_npu else nullcontext():
         python, code = create_environment(place)
         home = place / "home"
-        names = {str(code): "/opt/muster", str(home): "/srv/muster", str(place): "/srv"}
         with run_service(code, home, 8, "--local", str(place), *options, python=python) as muster:
-            keep(home, folder, run_jobs(muster), names)
-        archive(home, folder)
+            keep(home, folder, run_jobs(muster), name_places(place, code))
+        isolation = json.loads((home / SETTINGS).read_text()).get("isolation")
+        archive(folder, {"home": "/srv/muster"} | ({"isolation": isolation} if isolation else {}))
+
+
+def stop_launch(python: Path, code: Path, home: Path) -> None:
+    """Run `muster launch`, and send it SIGTERM after its job's first checkpoint, as a batch system would."""
+    command = [python, "-P", "-m", "api.cli", "launch", "--home", home, "--cpus", "1", "--", *LAUNCHED]
+    with subprocess.Popen(command, cwd=KEPT, env=build_environment(code, home)) as process:
+        try:
+            eventually(lambda: any(home.glob("storage/jobs/*/saves/*/*.done.json")), TIMEOUT_SECONDS)
+        finally:
+            process.terminate()
+    assert process.returncode == os.EX_TEMPFAIL, "the launch was stopped too late; use an idle machine"
+
+
+def store_launch_home(folder: Path) -> None:
+    """Store the saved databases, the storage and the record of a stopped `muster launch`."""
+    with public_folder() as place:
+        python, code = create_environment(place)
+        home = place / "home"
+        stop_launch(python, code, home)
+        names = {str(load_settings(home).local): "/srv/local"} | name_places(place, code)
+        [record] = json.loads((home / LAUNCH_RECORD).read_text())
+        keep(home, folder, [record["job"]], names, SAVED_DATABASES)
+        archive(folder, json.loads(replace_names((home / SETTINGS).read_text(), names)))
+        shutil.copyfile(home / LAUNCH_RECORD, folder / LAUNCH_RECORD)
 
 
 def main() -> None:
@@ -255,6 +328,7 @@ def main() -> None:
     store_installation(KEPT / sys.argv[1], live)
     store_installation(KEPT / sys.argv[1] / "paused", pause_jobs, has_npu=True)
     store_installation(KEPT / sys.argv[1] / "isolated", pause_team_jobs, "--isolation", "teams")
+    store_launch_home(KEPT / sys.argv[1] / "launch")
 
 
 if __name__ == "__main__":

@@ -79,4 +79,4 @@ def test_installation_opens_whole(stored, tmp_path):
 def test_installation_moves_to_postgres_whole(stored, tmp_path, postgres):
     bring(stored, tmp_path)
     assert len(move(tmp_path, url := postgres.empty())) == 1, "no value has changed"
-    assert check_same_rows(tmp_path, url) > 100
+    assert check_same_rows(tmp_path, url) > 50

@@ -11,6 +11,8 @@ from service.settings import ROOT
 
 FOLDERS = ("api", "benchmarks", "client", "deploy", "examples", "muster", "service", "tests", "workers")
 USER_CODE = (
+    "tests/migrations/elastic",
+    "tests/migrations/loop",
     "tests/migrations/patterns",
     "tests/migrations/program",
     "tests/migrations/script",

@@ -197,7 +197,7 @@ def test_backups_of_earlier_releases_restore_into_an_empty_home(release, tmp_pat
     assert (load_settings(home).home, (home / "operator.token").exists()) == (home, True)
     with closing(sqlite3.connect(home / "muster.db")) as database:
         [(schema,)] = database.execute("SELECT * FROM alembic_version")
-    schemas = {"3af83c1d": "0033", "7d753934": "0034", "8a857128": "0040"}
+    schemas = {"3af83c1d": "0033", "7d753934": "0034", "8a857128": "0040", "4db9560f": "0043"}
     assert schema == schemas.get(release.name, "0028"), "its release, or 0.2.0, can open it"
     extract_storage(release, home)
     ended = CliRunner().invoke(app, ["storage", "reconcile"])

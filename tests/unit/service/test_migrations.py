@@ -119,7 +119,7 @@ def named(queries: Queries, name: str) -> str:
 
 
 def test_release_fixtures_exist() -> None:
-    expected = ["3af83c1d", "6bc8056", "7d753934", "8a857128", "bac0e278", "f36d8d5", "v0.1.0"]
+    expected = ["3af83c1d", "4db9560f", "6bc8056", "7d753934", "8a857128", "bac0e278", "f36d8d5", "v0.1.0"]
     assert [path.name for path in RELEASES] == expected
 
 
