@@ -56,6 +56,15 @@ def test_a_new_leader_catches_up_with_the_losses_of_the_steps_that_were_not_stor
 
 
 @pytest.mark.sample(1, group="elastic runs")
+def test_restoring_a_callback_leaves_the_weights_that_it_aliases_unchanged(tmp_path):
+    options = "--mode pynative --reduce none --callbacks Recording Aliasing"
+    train_plain(tmp_path / "plain", options)
+    rank = run_with_crash(tmp_path, options, survives=True)
+    compare_files(tmp_path)
+    assert any(each.name.startswith("another rank runs the callbacks of steps 12 to 13") for each in rank.records)
+
+
+@pytest.mark.sample(1, group="elastic runs")
 def test_a_callback_stops_all_ranks_at_its_step(tmp_path):
     options = "--reduce none --cell Clipping --initial-epoch 1 --callbacks checkpoint Recording Stopping"
     train_plain(tmp_path / "plain", options)

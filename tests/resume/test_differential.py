@@ -19,6 +19,7 @@ pytestmark = pytest.mark.mindspore
 
 GANS = ["pynative_gan", "pynative_gan_loop"]
 COMPILED = ["changing_constants", "pynative_constants", "warmed_noise"]
+IN_PLACE = ["warm_loop", "pynative_warm_loop", "pynative_warm_call", "pynative_aliases"]
 RESUMED = [
     "stock",
     "schedule",
@@ -37,6 +38,7 @@ RESUMED = [
     "pynative",
     "pynative_scheduler",
     *GANS,
+    *IN_PLACE,
     "pynative_seq2seq",
     "with_mindcv",
     "two_ranks",
@@ -69,7 +71,7 @@ RERUN_AT_RESTART = {
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
 EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
-REDUNDANT = {"callback_state", "student", "cached_graph", "random_function", *GANS, *COMPILED}
+REDUNDANT = {"callback_state", "student", "cached_graph", "random_function", *GANS, *COMPILED, *IN_PLACE}
 """Shapes that other tests in this file also interrupt."""
 
 
@@ -154,6 +156,15 @@ def test_interruption_after_the_last_step_of_a_call(new_job, plain, shape, fault
 @pytest.mark.parametrize("shape", GANS)
 def test_a_gan_whose_parameters_are_renamed_resumes_after_a_kill(new_job, plain, shape):
     check_interruption(new_job(shape), plain(shape), "kill", "0/step-6")
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("shape", IN_PLACE)
+def test_jit_functions_and_aliases_follow_restored_parameters_through_two_kills(new_job, plain, shape):
+    job = new_job(shape).run("kill", "0/step-4")
+    assert job.run("kill", "0/step-6").points()[0] == "0/step-3"
+    assert job.run().points()[0] == "0/step-5"
+    assert job.files() == plain(shape).files()
 
 
 def test_files_are_flushed_without_breaking_a_thread_of_the_script(new_job):

@@ -23,6 +23,17 @@ def job(tmp_path):
         yield Job(servers, tmp_path, "", 2, variables=select_npu, npu=1.0, script=("on_hccl.py",))
 
 
+def test_a_jit_step_that_has_run_updates_the_restored_parameters(tmp_path):
+    variables = create_node(tmp_path).variables | {DEVICE_VARIABLE: "npu", "ASCEND_RT_VISIBLE_DEVICES": "0"}
+    with fork_servers(tmp_path / "forks") as servers:
+        undisturbed, killed = (
+            Job(servers, tmp_path / name, "warm_loop", variables=lambda rank: variables, npu=1.0) for name in "ab"
+        )
+        assert killed.run("kill", "0/step-4").run().points()[0] == "0/step-3"
+        assert killed.files() == undisturbed.run().files()
+    assert json.loads(killed.files()["result-0.json"])["updates"] == 7
+
+
 def read_digests(job):
     """Return (rank, digest of all parameters, digest of the trainable ones) for each completed training call."""
     return sorted(re.findall(r"TRAINED (\d) (\w{64}) (\w{64})", job.log.read_text()))

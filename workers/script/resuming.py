@@ -163,7 +163,7 @@ class Resumer:
 
         def restore(skipped_rngs: Collection[str]) -> None:
             self._cells.rename(snapshot.renamed or {})
-            self._write_parameters(stored.tensors, snapshot.ranks, place)
+            self._write_parameters(stored.tensors, snapshot.moved, snapshot.ranks, place)
             restore_python = None if failure else apply
             if restore_python is not None and self._state is not None:
                 self._files.restore(self._own_files(snapshot), self._state.streams())
@@ -238,18 +238,20 @@ class Resumer:
         head = self._attempt.start.head
         self._check_ranks(head["ranks"], head["is_apart"])
         self._cells.rename(head.get("renamed", {}))
-        self._write_parameters(checkpoint_tensors(self._attempt), head["ranks"], place)
+        self._write_parameters(checkpoint_tensors(self._attempt), head.get("moved", {}), head["ranks"], place)
 
     def _check_ranks(self, saved_ranks: int, is_apart: bool) -> None:
         if is_apart and saved_ranks != self._ranks:
             raise StorageError(Reason.of("refused_apart", ranks=saved_ranks, now=self._ranks, again=saved_ranks))
 
-    def _write_parameters(self, tensors: Mapping[str, Array], saved_ranks: int, place: Place) -> None:
+    def _write_parameters(
+        self, tensors: Mapping[str, Array], moved: Mapping[str, str], saved_ranks: int, place: Place
+    ) -> None:
         if saved_ranks != self._ranks and place.steps:
             # The optimizer indexes its learning rate schedule by step, and an epoch has another length now.
             steps = np.array([place.steps], np.int32)
             tensors = {**tensors, **{name: steps for name in tensors if name.rpartition("/")[2] == GLOBAL_STEP}}
-        self._cells.write(tensors)
+        self._cells.write(tensors, moved)
 
     def _report_rerun(self, why: str) -> None:
         self._attempt.announce(compact("heard_resume_rerunning", why), reruns=True)
@@ -304,6 +306,7 @@ class Resumer:
             problem=agree_on_reason(self.problem or problem, self._gather),
             is_apart=is_apart,
             renamed=self._cells.list_renamed(),
+            moved=self._cells.list_moved(),
         )
 
 

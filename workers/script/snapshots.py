@@ -47,6 +47,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     """Whether the ranks hold different trainable weights."""
     renamed: dict[str, str] | None = None
     """See `Cells.list_renamed`. Release 0.4.0 and earlier did not record it."""
+    moved: dict[str, str] = {}
+    """See `Cells.list_moved`."""
 
     def as_tensor(self) -> dict[str, Array]:
         """Return the snapshot in the form in which it is stored."""

@@ -336,6 +336,7 @@ class Training:
             "networks": networks,
             "main_network": main,
             "renamed": self._cells.list_renamed(),
+            "moved": self._cells.list_moved(),
             "resume": msgspec.to_builtins(status),
         }
 

@@ -99,6 +99,15 @@ class Probing(AtStep):
         self.script["recording"].losses.append(float(self.script["network"].last.weight.asnumpy().sum()))
 
 
+class Aliasing(Probing):
+    """Keeps an array and a parameter that share the memory of weights."""
+
+    def on_train_begin(self, context):
+        last = self.script["network"].last
+        self.rows = last.weight.asnumpy()[1:]
+        self.bias = last.bias.clone().set_data(last.bias)
+
+
 class Failing(AtStep):
     def act(self, context):
         Path("written.txt").touch()

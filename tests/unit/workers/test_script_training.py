@@ -40,11 +40,14 @@ class Cells:
     def read(self, *, initialize: bool = False) -> dict[str, Array]:
         return self.arrays
 
-    def write(self, tensors: Mapping[str, Array]) -> None:
+    def write(self, tensors: Mapping[str, Array], moved: Mapping[str, str]) -> None:
         self.arrays = {name: tensors[name] for name in self.arrays}
 
     def trained(self) -> frozenset[str]:
         return frozenset({"weight"})
+
+    def list_moved(self):
+        return {}
 
     def identities(self):
         return set()

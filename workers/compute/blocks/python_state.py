@@ -14,6 +14,7 @@ import numpy as np
 from mindspore import Tensor
 
 from workers.compute.device.arrays import read_tensors
+from workers.compute.device.restoring import restore_tensor
 
 MISSING = object()
 MAX_ITEMS = 256
@@ -156,7 +157,7 @@ class Contents:
 
 def _write_elements(target: Any, values: Any) -> None:
     if isinstance(target, Tensor):
-        target.assign_value(Tensor(values.copy()))
+        restore_tensor(target, values, in_place=False)  # it may alias a parameter or a batch
     else:
         target[...] = values
 

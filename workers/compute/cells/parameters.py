@@ -1,16 +1,17 @@
 """Discovery of a program's trainable parameters and buffers."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
 import mindspore as ms
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.names import allowing_renames
+from workers.compute.device.restoring import restoring_values
 from workers.numerics.flat_buffer import Kind
 from workers.program import Program
 
@@ -62,13 +63,9 @@ def needs_gradient(source: Any) -> bool:
     return bool(source.requires_grad if is_trained is None else is_trained)  # a parameter's own flag is slow to read
 
 
-@contextmanager
-def discarding_buffer_updates(program: Program) -> Iterator[None]:
+def discarding_buffer_updates(program: Program) -> AbstractContextManager[object]:
     """Undo what startup passes write to declared buffers. A layer may update them in evaluation mode too."""
-    saved = [(item, item.asnumpy().copy()) for item in program.network.get_parameters() if item.name in program.buffers]
-    yield
-    for item, values in saved:
-        item.set_data(Tensor(values))
+    return restoring_values([item for item in program.network.get_parameters() if item.name in program.buffers])
 
 
 def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:

@@ -36,8 +36,8 @@ from workers.compute.checks.source_effects import (
     reaches_result,
 )
 from workers.compute.checks.stage_runner import StageRunner
-from workers.compute.device.arrays import copy_tensor
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor
@@ -398,7 +398,7 @@ def _restore(state: PythonState) -> None:
 def _write(state: PythonState, change: Change, value: Any) -> None:
     target = state.arrays.get(change.target)
     if isinstance(target, Tensor):  # a compiled graph shares the tensor's memory, which `write` would replace
-        copy_tensor(target, Tensor(value))
+        restore_tensor(target, value)
     else:
         change.write(value)
 

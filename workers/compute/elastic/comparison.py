@@ -17,6 +17,7 @@ from mindspore import Parameter, Tensor, nn
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import copy_tensor
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.elastic.cells import TEST_FREQUENCY, StandIn, compute_phase, flatten_outputs
 from workers.compute.elastic.world import Collective
@@ -83,7 +84,7 @@ def write_values(parameters: Sequence[Parameter], values: Sequence[Array]) -> No
     """Undo any change since `read_values`."""
     for item, value in zip(parameters, values, strict=True):
         if item.asnumpy().tobytes() != value.tobytes():
-            copy_tensor(item, Tensor(value))  # after `set_data`, a compiled optimizer would update the old memory
+            restore_tensor(item, value)
 
 
 @contextmanager

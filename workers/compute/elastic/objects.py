@@ -11,13 +11,14 @@ from mindspore import Parameter, Tensor, nn
 from mindspore import dataset as ds
 
 from workers.compute.device.arrays import copy_tensor
+from workers.compute.device.restoring import locate_tensor
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop
 from workers.compute.internals import training_loop
 from workers.compute.rng.substitution import REPLACED
-from workers.compute.script.objects import describe, reduce
+from workers.compute.script.objects import describe, is_marked_in_place, reduce
 from workers.compute.script.state import list_names_in_code
-from workers.snapshot.graph import ObjectGraph
+from workers.snapshot.graph import ObjectGraph, Tracked
 from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node
 from workers.snapshot.streams import list_streams
 
@@ -82,6 +83,7 @@ class CallbackObjects(ObjectGraph):
         self._folder = str(folder)
         objects = training.graph.objects.values()
         self._excluded = {id(item) for item in objects if isinstance(item, nn.Cell | Tensor | ds.Dataset)}
+        self._parameters = [item for item in objects if isinstance(item, Parameter)]
         roots = {f"{type(item).__name__}[{index}]": item for index, item in enumerate(loop.items)}
         roots |= {
             "run_context": loop.context,
@@ -102,6 +104,20 @@ class CallbackObjects(ObjectGraph):
         """Return the changes since the baseline, and the paths of those that cannot be saved."""
         delta = self.capture(self._excluded, reduce)
         return delta.data, delta.unrestorable
+
+    def list_changes(self, data: bytes) -> list[tuple[Tracked, Any]]:
+        """Deserialize a delta, without writes to aliases of the parameters, which may be at a later step."""
+        spans = np.array([(locate_tensor(item), item.nbytes) for item in self._parameters], np.uint64).reshape(-1, 2)
+
+        def writes_parameter(tracked: Tracked, change: Any) -> bool:
+            item = self.objects[self.paths[tracked.owner]]
+            is_array = isinstance(item, np.ndarray)
+            if not (is_array or (isinstance(item, Tensor) and is_marked_in_place(change))):
+                return False
+            address = np.uint64(item.ctypes.data if is_array else locate_tensor(item))
+            return bool(((spans[:, 0] <= address) & (address < spans.sum(1))).any())
+
+        return [change for change in super().list_changes(data) if not writes_parameter(*change)]
 
     def _refer(self, item: Any) -> Any:
         key = super()._refer(item)

@@ -8,10 +8,11 @@ from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.device.restoring import restore_tensor
 from workers.numerics.state import Array
 from workers.program import Program
 from workers.weights.huggingface.metadata import ModelMetadata
@@ -119,7 +120,7 @@ def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None
         if source := sources.get(id(item)):
             values = item.asnumpy().copy()
             source(values)
-            item.set_data(Tensor(values, item.dtype))
+            restore_tensor(item, values, in_place=False)  # `build` may have given its memory to another parameter
 
 
 def _list_candidate_names(program: Program) -> dict[int, list[str]]:

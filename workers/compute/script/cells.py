@@ -9,6 +9,7 @@ import xxhash
 from mindspore import Parameter, nn, ops
 from mindspore.communication import GlobalComm, get_group_size, get_rank
 
+from workers.compute.device.restoring import locate_tensor, restore_tensor, tie_parameter
 from workers.numerics.state import Array
 from workers.snapshot.graph import array_digest
 
@@ -39,6 +40,8 @@ class Cells:
         self._main = 0
         self._first_names: dict[str, str] = {}
         """Each parameter's name when its cell was registered, by attribute path."""
+        self._addresses: dict[int, int] = {}
+        """Each parameter's address at the start of the latest training call, by id."""
 
     def add(self, *cells: nn.Cell, are_networks: bool = False) -> None:
         """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
@@ -49,6 +52,7 @@ class Cells:
             self._main = indices[0]
         for path, item in self._list_paths():
             self._first_names.setdefault(path, item.name)
+        self._addresses = {id(item): locate_tensor(item) for _, item in self._parameters()}
 
     def _list_paths(self) -> Iterator[tuple[str, Parameter]]:
         for number, cell in enumerate(self._cells):
@@ -66,6 +70,20 @@ class Cells:
         for path, item in self._list_paths():
             if path in names:
                 item.name = names[path]
+
+    def list_moved(self) -> dict[str, str]:
+        """Map each parameter that has got new memory in this call to the key of another that shares it, or to ""."""
+        moved = {}
+        owners: dict[int, str] = {}
+        for key, item in sorted(self._parameters(), key=lambda pair: self._has_moved(pair[1])):
+            address = locate_tensor(item)
+            if self._has_moved(item):
+                moved[key] = owners.get(address, "")
+            owners.setdefault(address, key if address else "")
+        return moved
+
+    def _has_moved(self, item: Parameter) -> bool:
+        return locate_tensor(item) != self._addresses.get(id(item))
 
     def list_keys(self) -> set[str]:
         """Return the keys of all parameters."""
@@ -116,11 +134,25 @@ class Cells:
         found = [{name: keys[id(item)] for name, item in named if id(item) in keys} for named in self._networks]
         return found, self._main
 
-    def write(self, tensors: Mapping[str, Array]) -> None:
-        """Set the parameters, except those of another shape, such as a learning rate schedule after a rescale."""
-        for key, item in self._parameters():
-            if key in tensors and tensors[key].shape == tuple(item.shape):
-                item.set_data(ms.Tensor(np.array(tensors[key]), item.dtype))
+    def write(self, tensors: Mapping[str, Array], moved: Mapping[str, str]) -> None:
+        """Set the parameters, except those of another shape, such as a learning rate schedule after a rescale.
+
+        They are written in place, except for the `moved` ones, which `list_moved` returned when they were saved.
+        """
+        saved = {key: item for key, item in self._parameters() if key in tensors and tensors[key].shape == item.shape}
+        written: dict[int, Array] = {}
+        for key, item in saved.items():
+            values = tensors[key]
+            # Two parameters that share memory here may not do so in the job that saved them.
+            in_place = key not in moved and _is_identical(written.setdefault(locate_tensor(item), values), values)
+            restore_tensor(item, values, in_place=in_place)
+        for key, owner in moved.items():
+            if key in saved and owner in saved and _is_identical(tensors[key], tensors[owner]):
+                tie_parameter(saved[key], saved[owner])
+
+
+def _is_identical(left: Array, right: Array) -> bool:
+    return left is right or (left.dtype == right.dtype and array_digest(left) == array_digest(right))
 
 
 def _is_optimizer(cell: nn.Cell) -> bool:

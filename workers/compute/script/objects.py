@@ -5,6 +5,7 @@ import pickle
 import random
 from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -14,6 +15,7 @@ from mindspore import dataset as ds
 from mindspore import nn, ops
 from mindspore.train import Model, ModelCheckpoint
 
+from workers.compute.device.restoring import locate_tensor, restore_tensor
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
 from workers.compute.internals.training_loop import (
     CHECKPOINT_PREFIX,
@@ -22,11 +24,14 @@ from workers.compute.internals.training_loop import (
     is_callback_parameters,
 )
 from workers.compute.script.cells import to_array
+from workers.numerics.state import Array
 from workers.snapshot import nodes
 from workers.snapshot.nodes import Node, State, attributes
 
 GLOBAL_RNGS: dict[str, Any] = {"numpy.random": np.random.mtrand._rand, "random": vars(random)["_inst"]}
 PRECISION_FLAGS = ("fp16", "fp32", "bf16")
+IN_PLACE = "in_place"
+"""Marks the values of a tensor that still has the baseline's memory. As dtype metadata, earlier releases ignore it."""
 DATASET_PARTS = (
     "children",
     "source",
@@ -96,15 +101,22 @@ def _describe_tensor(tensor: ms.Tensor, is_checkpointed: bool) -> Node:
     is_parameter = isinstance(tensor, ms.Parameter)
     states = [State(lambda: {"requires_grad": tensor.requires_grad})] if is_parameter else []
     if not is_checkpointed:
-        assign = tensor.set_data if is_parameter else tensor.assign_value
-        # Reading a lazily initialized tensor would draw random numbers earlier than the script does.
-        states.append(
-            State(
-                lambda: to_array(tensor) if tensor.init is None else b"",
-                lambda new: assign(ms.Tensor(new, tensor.dtype)),
-            )
-        )
+        read = partial(_read_values, tensor, locate_tensor(tensor))
+        states.append(State(read, lambda new: restore_tensor(tensor, new, in_place=is_marked_in_place(new))))
     return Node(tuple(states))
+
+
+def _read_values(tensor: ms.Tensor, baseline_address: int) -> Array | bytes:
+    if tensor.init is not None:  # reading it would draw random numbers earlier than the script does
+        return b""
+    values = to_array(tensor)
+    has_moved = locate_tensor(tensor) != baseline_address
+    return values if has_moved else values.view(np.dtype(values.dtype, metadata={IN_PLACE: True}))
+
+
+def is_marked_in_place(change: Any) -> bool:
+    """Return whether a change in a snapshot is written into a tensor's present memory."""
+    return isinstance(change, np.ndarray) and IN_PLACE in (change.dtype.metadata or ())
 
 
 def _describe_cell(cell: nn.Cell) -> Node:

@@ -18,10 +18,11 @@ from functools import partial
 from itertools import product
 
 import numpy as np
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, nn
 
 from workers.compute.cells.parameters import discarding_buffer_updates
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.restoring import restore_tensor, restoring_values
 from workers.compute.tensor_parallel.sliced_layers import Span
 from workers.compute.tensor_parallel.tracing import Change, Comparison, DependencyTracer, Layers
 from workers.numerics.sampling import split_evenly
@@ -205,14 +206,10 @@ def _perturb(values: Array) -> Array:
 
 @contextmanager
 def _perturbed(parameters: Sequence[Parameter], change: Change = _perturb) -> Iterator[None]:
-    saved = [(item, item.asnumpy().copy()) for item in parameters]
-    try:
-        for item, values in saved:
-            item.set_data(Tensor(np.asarray(change(values), values.dtype)))
+    with restoring_values(parameters) as saved:
+        for item, values in zip(parameters, saved, strict=True):
+            restore_tensor(item, np.asarray(change(values), values.dtype))
         yield
-    finally:
-        for item, values in saved:
-            item.set_data(Tensor(values))
 
 
 def _group_paths(paths: Sequence[str]) -> Iterator[list[str]]:

@@ -46,7 +46,7 @@ class DependencyTracer:
         batch: Sequence[Array],
         *,
         is_training: bool = False,
-        isolating: Callable[[], AbstractContextManager[None]] = nullcontext,
+        isolating: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         self._network = program.network
         self._forward = bind_keywords(program.network, find_keywords(program, is_training=True))
@@ -77,7 +77,7 @@ class DependencyTracer:
 
         def watch(path: str, layer: nn.Cell) -> Any:
             def hook(cell: nn.Cell, given: Sequence[Tensor], output: Tensor) -> Tensor:
-                seen.inputs[path].append(given[0].asnumpy())
+                seen.inputs[path].append(given[0].asnumpy().copy())  # it may be a parameter, which is perturbed later
                 seen.outputs[path].append(output.asnumpy())
                 return Tensor(give(path, len(seen.outputs[path]) - 1, seen.outputs[path][-1]))
 
@@ -125,7 +125,7 @@ def _eager_mode(network: nn.Cell, *, is_training: bool) -> Iterator[None]:
 def _arrays(given: Any) -> Iterator[Array]:
     """Yield the tensors in a nested output as arrays."""
     if isinstance(given, Tensor):
-        yield given.asnumpy()
+        yield given.asnumpy().copy()
     elif isinstance(given, dict | list | tuple):
         items = given.values() if isinstance(given, dict) else given
         for item in items:

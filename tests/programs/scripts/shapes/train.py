@@ -633,6 +633,75 @@ def pynative_gan_loop():
     report(gan.generator, gan.for_generator, critic=digest(gan.critic.get_parameters()))
 
 
+def warm_loop():
+    """The optimizer has run before `resume`."""
+    from muster import script
+
+    net, optimizer, _ = build()
+    differentiate = ms.value_and_grad(nn.WithLossCell(net, nn.CrossEntropyLoss()), None, optimizer.parameters)
+
+    def train_step(x, y):
+        loss, gradients = differentiate(x, y)
+        optimizer(gradients)
+        return loss
+
+    run = ms.jit(train_step) if ms.get_context("mode") == ms.GRAPH_MODE else train_step
+    run(*map(ms.Tensor, arrays()))
+    for step in range(script.resume(net, optimizer), 6):
+        point(f"0/step-{step + 1}")
+        script.step(loss=run(*map(ms.Tensor, arrays(step))))
+    report(net, optimizer)
+
+
+def pynative_warm_loop():
+    warm_loop()
+
+
+def pynative_warm_call():
+    """The optimizer and a callback's jit function have run before `Model.train`. An average starts as an alias."""
+    net, optimizer, model = build()
+    nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)(*map(ms.Tensor, arrays()))
+    weight = net[0].weight
+    total = ms.Parameter(ops.zeros_like(weight), "total")
+    average = weight.clone().set_data(weight)
+
+    @ms.jit
+    def accumulate(x):
+        return ops.assign_add(total, x)
+
+    def update(params):
+        accumulate(weight * 1)
+        average.set_data(0.9 * average + 0.1 * weight)
+
+    accumulate(weight * 1)
+    model.train(2, data(), [on(step_end=update), Points()])
+    report(net, optimizer, total=digest([total]), average=digest([average]))
+
+
+def pynative_aliases():
+    """Parameters share memory from the start, from step 2 on, or only until the script replaces it."""
+    from muster import script
+
+    net, optimizer, _ = build()
+    train_step = nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)
+    weight = net[0].weight
+    copies = nn.Cell()
+    for name in ("early", "late", "average", "decayed"):
+        setattr(copies, name, ms.Parameter(weight * 1, name, requires_grad=False))
+    copies.early.set_data(weight)
+    copies.average.set_data(weight)
+    anchor = copies.decayed.astype(ms.float32)
+    for step in range(script.resume(copies, net, optimizer), 6):
+        point(f"0/step-{step + 1}")
+        loss = train_step(*map(ms.Tensor, arrays(step)))
+        copies.average.set_data(0.9 * copies.average + 0.1 * weight)
+        copies.decayed.set_data(0.5 * copies.decayed + 0.1 * anchor)
+        if step == 1:
+            copies.late.set_data(weight)
+        script.step(loss=loss)
+    report(net, optimizer, **{item.name: digest([item]) for item in copies.get_parameters()})
+
+
 class Translator(nn.Cell):
     """A sequence-to-sequence model with random teacher forcing."""
 
