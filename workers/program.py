@@ -578,7 +578,10 @@ class Context:
         self._hooks.add_metric(name, float(value), weight)
 
     def _load_text(self, files: Files, tokenizer: Any, options: Any, validation_files: Files) -> Any:
-        data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
+        is_legacy = self._hooks.inherit_legacy_reading()
+        data = self._hooks.text_loader.load_for_program(
+            self, files, tokenizer, options, validation_files, is_legacy=is_legacy
+        )
         self._hooks.notes += data.notes
         self._hooks.data_marks.update(self._hooks.text_loader.list_data_marks(options, data))
         return data

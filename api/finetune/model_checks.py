@@ -54,6 +54,7 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
     """Check the model. A changed tokenizer is written to `scratch`. Raises ValueError or ProgramError."""
     model, adapter = fetch_parts(ModelSource(hub), params.model or "", params.revision, params.adapter, weights=False)
     given = read_config_file(model)
+    _refuse_classifier(model.name, given)
     _, config = read_config(given, params)
     stored = {**given, **(given.get("text_config") or {})}
     is_extended = bool(adapter or params.add_tokens)
@@ -91,6 +92,15 @@ def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> tupl
             raise ProgramError(Reason.of("text_no_tokenizer", folder=name))
         notes = compare_tokenizers(student.tokenizer, Path(scratch), name, has_template=bool(params.template))
     return read_shape(merge_config(given, derive_teacher_params(params)), config), notes
+
+
+def _refuse_classifier(name: str, config: Mapping[str, Any]) -> None:
+    """Name the example for an encoder or an image model. A config.json of timm has `architecture`, and no type."""
+    kind = str(config.get("model_type") or config.get("architecture"))
+    if "bert" in kind:
+        raise ValueError(Reason.of("finetune_use_bert_example", model=name, type=repr(kind)))
+    if "resnet" in kind:
+        raise ValueError(Reason.of("finetune_use_resnet_example", model=name, type=repr(kind)))
 
 
 def read_config_file(model: PretrainedModel) -> dict[str, Any]:

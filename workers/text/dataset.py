@@ -21,7 +21,7 @@ from workers.data.cache import cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter, map_array
 from workers.memory.system import count_cores
 from workers.numerics.state import Array
-from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, hash_document, split_pair
+from workers.text.documents import DocumentEncoder, Summary, hash_document, split_pair
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import (
     choose_step_tokens,
@@ -34,9 +34,10 @@ from workers.text.prompt_samples import PromptEncoder, PromptSample, PromptSampl
 from workers.text.readers.files import detect_format
 from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
+from workers.text.tokenized import IGNORE_INDEX
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 10
+CACHE_VERSION = 11
 """Increment when the same input would give different cache files."""
 KEPT_TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 """Reward functions need these, also if they are special tokens, as in TeleChat3."""
@@ -218,6 +219,7 @@ def load_dataset(
     files = [*paths, *held_out, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
     key = {"version": CACHE_VERSION, "names": [path.name for path in files], "held_out": len(held_out)}
     key["eos"] = sorted(read_eos_ids(tokenizer)) if tokenizer else []  # they end answers in GLM's templates
+    key["is_legacy"] = options.is_legacy
     tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS + RECORD_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))

@@ -1,7 +1,7 @@
 """Conversion of data files to documents: masked token sequences of at most `length` + 1 tokens.
 
 The additional token is only a label. Conversations are truncated, while plain text continues in the next document.
-A preference pair is one document of two such sequences.
+A packed row of token ids has several documents, and a preference pair is one document of two such sequences.
 """
 
 import reprlib
@@ -37,7 +37,7 @@ from workers.text.chat_settings import (
 from workers.text.columns import INDEX, ColumnMap
 from workers.text.copied_answers import CopiedAnswers, describe_copies, ends_with_copy
 from workers.text.copied_columns import drop_copied_columns, mark_copied_columns
-from workers.text.loss_flags import collect_unused_fields, is_likely_flag
+from workers.text.loss_flags import collect_unused_fields, list_likely_flags
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.prompts import FIELD_NOTES
 from workers.text.readers.decoding import read_chunks
@@ -49,15 +49,15 @@ from workers.text.schemas import (
     TARGET_FIELDS,
     Conversation,
     Message,
-    parse_list,
+    list_filled,
     parse_record,
 )
 from workers.text.skipping import SkippedRecords, is_bad_record
 from workers.text.templates import select_template
 from workers.text.threads import Task, open_pool
+from workers.text.tokenized import check_ids, read_documents
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 
-IGNORE_INDEX = -100
 MAX_IGNORED_FIELDS = 20
 MAX_NAME_CHARACTERS = 60
 MAX_TOKEN_CHARACTERS = 512
@@ -94,6 +94,8 @@ class TextOptions:
     pack_length: int | None = None
     """The most tokens of a pack that is sized for a step of `packs_per_step`, instead of by `length`."""
     packs_per_step: int = 1
+    is_legacy: bool = False
+    """Whether to read the records as release 0.6.0 did, so that a job of that release keeps its samples."""
 
     @property
     def chat_settings(self) -> ChatSettings:
@@ -144,6 +146,7 @@ class Summary:
     stop_tokens: dict[str, int] = field(default_factory=dict)
     ignored_fields: list[str] = field(default_factory=list)
     ignored_flags: list[str] = field(default_factory=list)
+    ignored_beside_tokens: list[str] = field(default_factory=list)
     files: dict[str, int] = field(default_factory=dict)
     """The number by which the documents' locations refer to each file."""
     skipped: SkippedRecords = field(default_factory=SkippedRecords)
@@ -213,6 +216,7 @@ class Summary:
         ]
         named = {
             "text_fields_ignored": self.ignored_fields,
+            "text_token_fields_ignored": self.ignored_beside_tokens,
             "text_flags_ignored": self.ignored_flags,
             "prompts_fields_unread": self.unread_columns,
             "text_variables_ignored": self.ignored_variables,
@@ -252,7 +256,8 @@ class DocumentEncoder(ExitStack):
             reported = None
             for record, tokens in self._encode_files(paths, limit):
                 if is_validation:
-                    if record is not reported and hash_document(tokens, self._options) in trained:
+                    is_counted = record is reported and not record.is_packed
+                    if not is_counted and hash_document(tokens, self._options) in trained:
                         self.summary.warn("text_validation_overlap", record)
                         reported = record
                 elif validation:
@@ -290,6 +295,8 @@ class DocumentEncoder(ExitStack):
                     continue
                 if record is not previous:
                     self._count_record(record)
+                elif record.is_packed:  # the notes on truncated and dropped records count its documents
+                    summary.records += 1
                 previous = record
                 stored = self._keep_document(record, document if isinstance(document, tuple) else (document,))
                 if stored is not None:
@@ -351,11 +358,13 @@ class DocumentEncoder(ExitStack):
                 documents = [error]
             record.clear()  # many records wait for the pool, and their unused fields may be large
             record.ignored.clear()
+            record.structs.clear()
             yield size, zip(repeat(record), documents)
 
     def _prepare_record(self, record: Record) -> Task[Document]:
         if record.error:
             raise record.error
+        record.is_legacy = self._options.is_legacy
         self._columns.apply(record)
         record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
         return self._prepare_fields(record)
@@ -365,22 +374,31 @@ class DocumentEncoder(ExitStack):
         if self._options.pairs:
             return self._prepare_pair(record)
         if record.get("input_ids") not in (None, ""):
-            tokens = self._read_tokens(record)
-            self._check_unused(record, reports_all=False)  # tokenized data often keeps the columns that it was made of
-            return len(tokens), [tokens]
+            return self._prepare_tokens(record)
         content = parse_record(record)
         variables = self._read_variables(record) if isinstance(content, Conversation) else {}
-        self._check_unused(record, reports_all=True)
+        self._check_unused(record)
+        self.summary.add_ignored(record)
         if isinstance(content, Conversation):
             return self._prepare_chat(record, content, variables)
         if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
             record.warnings.append("text_target_ignored")
         return len(content), self._cut_windows(self.tokenizer.encode_text([content]))
 
+    def _prepare_tokens(self, record: Record) -> Task[Document]:
+        documents = read_documents(record, self._options.vocab_size)
+        self._check_unused(record)
+        # Also fields that look like metadata: `seq_idx` or `document_id` could mark a row's documents.
+        unread = (name for name in list_filled(record, tuple(record)) if name not in {*record.used, *record.flags})
+        add_names(self.summary.ignored_beside_tokens, [*record.ignored, *unread])
+        add_names(self.summary.ignored_flags, record.flags)
+        return sum(map(len, documents)), documents
+
     def _prepare_pair(self, record: Record) -> Task[Document]:
         conversations = parse_preference(record, is_plain=self._options.template == "plain")
         variables = self._read_variables(record)
-        self._check_unused(record, reports_all=True)
+        self._check_unused(record)
+        self.summary.add_ignored(record)
         sizes, documents = zip(*(self._prepare_chat(record, each, variables) for each in conversations), strict=True)
         record.warnings[:] = dict.fromkeys(record.warnings)  # they count records
         return sum(sizes), zip(*documents, strict=True)
@@ -403,17 +421,14 @@ class DocumentEncoder(ExitStack):
         read = {name: value for name, value in variables.items() if name not in unread}
         return self._settings.add_system(messages), read
 
-    def _check_unused(self, record: Record, *, reports_all: bool) -> None:
+    def _check_unused(self, record: Record) -> None:
         collect_unused_fields(record)
         self._columns.drop_nested(record)
         if self._options.strict:
             self._columns.refuse_unread(record)
-            for path in filter(is_likely_flag, record.flags):
+            for path in list_likely_flags(record):
                 value = reprlib.repr(record.flags[path])
                 raise ProgramError(Reason.of("text_unknown_flag", where=record.location, field=path, value=value))
-        if not reports_all:
-            record.ignored.clear()
-        self.summary.add_ignored(record)
 
     def _cut_windows(self, segments: Iterable[list[int]]) -> Iterator[Tokens]:
         """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
@@ -497,23 +512,6 @@ class DocumentEncoder(ExitStack):
             self.summary.is_template_replaced = own not in (None, source)
         return self._renderers[source]
 
-    def _read_tokens(self, record: Record) -> Tokens:
-        """Read a pre-tokenized record. As in transformers, its labels are not shifted."""
-        ids = self._check_ids(record, _read_integers(record, "input_ids"))
-        trained = np.ones(len(ids), bool)
-        if find_field(record, ("labels",)):
-            labels = _read_integers(record, "labels", len(ids))
-            trained = labels != IGNORE_INDEX
-            for index in np.flatnonzero(trained & (labels != ids))[:1]:
-                raise ProgramError(Reason.of("text_labels", where=record.location, index=index, value=labels[index]))
-        for name in ("completion_mask", "assistant_masks", "loss_mask"):
-            if find_field(record, (name,)):
-                trained &= _read_integers(record, name, len(ids)) != 0
-        tokens: Tokens = np.where(trained, ids, ~ids)
-        if find_field(record, ("attention_mask",)):
-            tokens = tokens[_read_integers(record, "attention_mask", len(ids)) != 0]
-        return tokens
-
     def _read_array(self, path: Path) -> Iterator[tuple[Record, Tokens]]:
         """Yield the rows of a matrix, or the complete windows of `length` + 1 tokens of a flat array."""
         with reading(path, ValueError):
@@ -531,11 +529,7 @@ class DocumentEncoder(ExitStack):
             yield record, self._check_ids(record, row)
 
     def _check_ids(self, record: Record, ids: Any) -> Tokens:
-        size = self._options.vocab_size or 2**31
-        invalid = ids[(ids < 0) | (ids >= size)]
-        if len(invalid):
-            raise ProgramError(Reason.of("text_token_id", where=record.location, value=invalid[0], limit=size - 1))
-        return np.asarray(ids, np.int32)
+        return check_ids(record, ids, self._options.vocab_size)
 
 
 def hash_document(document: Tokens, options: TextOptions) -> int:
@@ -567,11 +561,3 @@ def add_names(names: list[str], paths: Iterable[str]) -> None:
 
 def _quote(name: str) -> str:
     return repr(name[:MAX_NAME_CHARACTERS])
-
-
-def _read_integers(record: Record, name: str, count: int | None = None) -> Any:
-    values = parse_list(record, name, record.require(name))
-    count = len(values) if count is None else count
-    if len(values) != count or not all(isinstance(value, int) and abs(value) < 2**63 for value in values):
-        raise record.reject(name, values, Reason.of("text_expects_integers", count=count))
-    return np.array(values, np.int64)

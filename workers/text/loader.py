@@ -7,6 +7,8 @@ from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint, read_summaries
 from workers.program import Context, Files
 from workers.text.columns import ColumnMap
 from workers.text.dataset import PromptData, TextData, digest_record_options, load_dataset
@@ -16,11 +18,31 @@ from workers.text.readers.record import Record
 from workers.text.skipping import SkippedRecords, is_bad_record
 from workers.text.templates import is_template_file
 
+LEGACY_TEXT = "legacy_text"
+"""An optional entry of the numeric class, by which a job's later checkpoints keep `TextOptions.is_legacy`."""
+FIRST_VERSION_WITH_PACKED_ROWS = 7
+
+
+def inherit_legacy_reading(storage: Storage, job: str, numeric_class: dict[str, str]) -> bool:
+    """Return whether a job continues a checkpoint of release 0.6.0 or earlier, and record that in its numeric class.
+
+    Splitting its packed rows would give it other samples, to which the checkpoint's data position does not apply.
+    """
+    checkpoints = [entry for entry in read_summaries(storage, job) if isinstance(entry, Checkpoint)]
+    if not checkpoints:
+        return False
+    stored = checkpoints[-1].manifest["head"].get("class", {})
+    is_legacy = LEGACY_TEXT in stored or int(stored.get("rules", 0)) < FIRST_VERSION_WITH_PACKED_ROWS
+    if is_legacy:
+        numeric_class[LEGACY_TEXT] = "0.6.0"
+    return is_legacy
+
 
 def load_for_program(
-    context: Context, files: Files, tokenizer: Any, options: TextOptions, held_out: Files
+    context: Context, files: Files, tokenizer: Any, options: TextOptions, held_out: Files, *, is_legacy: bool
 ) -> TextData | PromptData:
     """Load a dataset from a program's files."""
+    options = replace(options, is_legacy=is_legacy)
     if options.template and is_template_file(options.template):
         options = replace(options, template=str(_resolve_path(context, options.template)))
     folder = None if tokenizer is None else _resolve_path(context, getattr(tokenizer, "folder", tokenizer))

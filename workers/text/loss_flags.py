@@ -8,6 +8,8 @@ from workers.text.readers.record import METADATA, Record, find_field
 
 FLAGS = ("weight", "train", "loss", "training", "loss_weight", "loss_scale")
 """The flags of OpenAI, axolotl, ms-swift and LLaMA-Factory. They are supported with the values 0 and 1."""
+MESSAGE_FLAGS = (*FLAGS, "loss_mask")
+"""With verl's, which is a list if it is a field of the record."""
 NEGATIVE_FLAGS = ("masked", "ignore", "skip", "exclude")
 FLAG_WORD = re.compile(r"(un|no)?(train(ing|ed|able)?|loss|mask(s|ed)?)|weights?|learn|ignored?|skip(ped)?|excluded?")
 WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+")
@@ -18,12 +20,15 @@ QUALIFIERS = frozenset(
     tokens turn turns use used user with""".split()  # noqa: SIM905 - a list would take one line per word
 )
 """The words that may surround a flag word in a flag's name, as in do_not_train or sample_weight."""
+SWITCHES = ("true", "false", "f", "yes", "y", "n", "off", "none", "first", "final", "是", "否")
+"""With QUALIFIERS, the words with which a flag's value can start."""
+FIRST_WORD = re.compile(r"""[\[\s"']*([^\W\d_]+)""")
 HARMLESS = ("special_tokens_mask", "prefix", "ipython")
 
 
 def read_flags(record: Record, field: str, item: Mapping[str, Any], known: Collection[str]) -> bool:
     """Return whether an answer or a part of one is trained on. Fields that are not `known` are added to `record`."""
-    flags = [name for name in FLAGS if item.get(name) in (0, 1)]
+    flags = [name for name in (FLAGS if record.is_legacy else MESSAGE_FLAGS) if item.get(name) in (0, 1)]
     for name in _list_other_fields(item, {*known, *flags}):
         is_flag = _may_be_flag(name, item[name]) or (item[name] is False and name not in (*NEGATIVE_FLAGS, *HARMLESS))
         unused = record.flags if is_flag else record.ignored
@@ -38,13 +43,21 @@ def collect_unused_fields(record: Record) -> None:
         unused[name] = record[name]
 
 
-def is_likely_flag(path: str) -> bool:
-    """Return whether a possible flag is refused: it is in a message, or its name mentions nothing but training.
+def list_likely_flags(record: Record) -> list[str]:
+    """Return the possible flags that are refused: those in a message, and those that mention nothing but training.
 
-    Other names, such as in_gsm8k_train or molecular_weight, usually describe the record.
+    Others usually describe the record: in_gsm8k_train, molecular_weight, or used_in_training with a model's name.
     """
-    words = [word.lower() for word in WORD.findall(path)]
-    return "." in path or all(word in QUALIFIERS or FLAG_WORD.fullmatch(word) for word in words)
+    return [path for path in record.flags if "." in path or _is_only_about_training(record, path)]
+
+
+def _is_only_about_training(record: Record, name: str) -> bool:
+    words = WORD.findall(name)
+    value = FIRST_WORD.match(str(record.flags[name]))
+    may_be_text = not record.is_legacy and name.strip().lower() not in FLAGS
+    if value and may_be_text and value[1].lower() not in SWITCHES:
+        words.append(value[1])
+    return all(word in QUALIFIERS or FLAG_WORD.fullmatch(word) for word in map(str.lower, words))
 
 
 def _list_other_fields(item: Mapping[str, Any], known: Collection[str]) -> list[str]:

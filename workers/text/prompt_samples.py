@@ -17,8 +17,10 @@ from workers.common.messages.reason import Reason
 from workers.data.ragged import RaggedArray
 from workers.numerics.state import Array
 from workers.text import schemas
+from workers.text.chat_settings import VARIABLES_FIELD
 from workers.text.copied_columns import drop_copied_columns
 from workers.text.documents import MAX_TOKEN_CHARACTERS, Document, DocumentEncoder, add_names, join_pair, split_pair
+from workers.text.nulls import note_removed_nulls
 from workers.text.prompts import ANSWER_FIELDS, Prompt, parse_prompt
 from workers.text.readers.record import Record, find_field
 from workers.text.threads import Task
@@ -76,6 +78,8 @@ class PromptEncoder(DocumentEncoder):
             record.used |= record.keys() - SOURCE_FIELDS
             self._columns.refuse_unread(record)
         self._columns.drop_nested(record)
+        for name in sorted(columns.keys() - SOURCE_FIELDS - {"tools", VARIABLES_FIELD}):
+            note_removed_nulls(record, name, columns[name])
         answer_column = _add_answers(record, columns, prompt)
         is_plain = self._choose_plain(record, prompt)
         prompt, text = (prompt, prompt.text) if is_plain else self._render(record, prompt)

@@ -24,7 +24,12 @@ from workers.text.schemas import Message
 
 ANSWER_FIELDS = {"solution", "rejected_response", *schemas.ANSWER_FIELDS, *schemas.TARGET_FIELDS}.union(*PAIR_FIELDS)
 MAX_EVALUATION_PROMPTS = 16
-FIELD_NOTES = {"text_columns_copied": attrgetter("copied"), "text_fields_joined": attrgetter("joined")}
+FIELD_NOTES = {
+    "text_columns_copied": attrgetter("copied"),
+    "text_fields_joined": attrgetter("joined"),
+    "text_nulls_kept": attrgetter("kept_nulls"),
+    "text_nulls_removed": attrgetter("removed_nulls"),
+}
 """The notes that count records and name their fields, with the function that lists a record's."""
 
 

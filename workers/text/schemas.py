@@ -12,6 +12,7 @@ from workers.common.jobfolder.python_syntax import parse_literal
 from workers.common.messages.reason import Reason
 from workers.text.copied_answers import is_answered
 from workers.text.loss_flags import read_flags
+from workers.text.nulls import note_nulls, omit_nulls
 from workers.text.readers.record import Record, find_field
 
 Message = dict[str, Any]
@@ -396,6 +397,7 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
     speaker = get_speaker(item)
     if speaker not in ROLES:
         raise record.reject(f"{field}.{role_key}", item[role_key], "system | user | assistant | tool")
+    item = omit_nulls(record, item)
     key = _select_content_key(item, role_key)
     item = _convert_named_call(record, item, key)
     message: Message = {"role": ROLES[speaker]}
@@ -406,6 +408,7 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
         message["tool_calls"] = _parse_calls(record, f"{field}.{calls_key}", value)
         content = "" if text is None else text
     if message["role"] == "tool" and isinstance(content, dict):
+        note_nulls(record, f"{field}.{key}", content)
         content = json.dumps(content, ensure_ascii=False, default=str)
     message["content"] = "" if isinstance(content, list) else record.convert_text(f"{field}.{key}", content)
     for name in ("name", "tool_call_id"):
@@ -486,7 +489,7 @@ def _add_parts(record: Record, field: str, message: Message, parts: list[Any]) -
     masked = []
     end = 0
     for index, item in enumerate(parts):
-        part = item if isinstance(item, dict) else {"text": item}
+        part = omit_nulls(record, item) if isinstance(item, dict) else {"text": item}
         place = f"{field}[{index}]"
         kind = part.get("type", "text")
         key = "value" if "value" in part and part.get("text") is None else "text"
@@ -523,18 +526,22 @@ def _parse_calls(record: Record, field: str, value: Any) -> list[Any]:
     calls = _parse_functions(record, field, value)
     for index, call in enumerate(calls):
         function = call["function"]
+        if not isinstance(value, str):  # a table cannot merge what is JSON text
+            note_nulls(record, function["name"], [function.get("arguments"), function.get("parameters")])
         arguments = deserialize(function.get("arguments") or function.get("parameters") or {})
         if not isinstance(arguments, dict):
             raise record.reject(f"{field}[{index}].arguments", arguments, Reason.of("text_expects_object"))
         function["arguments"] = _check_json(record, field, arguments)
-    return calls
+    return [omit_nulls(record, call) | {"function": omit_nulls(record, call["function"])} for call in calls]
 
 
 def _parse_tools(record: Record) -> list[Any] | None:
     field = find_field(record, ("tools", "functions"))
     tools = _parse_functions(record, field, record.require(field)) if field else []
     for function in (tool["function"] for tool in tools):
-        if "input_schema" in function and "parameters" not in function:  # Anthropic's name, which templates do not read
+        note_nulls(record, function["name"], function, intended=("default",))
+        given = omit_nulls(record, function)
+        if "input_schema" in given and "parameters" not in given:  # Anthropic's name, which templates do not read
             function["parameters"] = function.pop("input_schema")
             record.is_corrected = True
     return tools or None
@@ -545,7 +552,8 @@ def _parse_functions(record: Record, field: str, value: Any) -> list[Any]:
     items = deserialize(value)
     functions = []
     for index, item in enumerate(map(deserialize, items if isinstance(items, list) else [items])):
-        wrapped = item if isinstance(item, dict) and "function" in item else {"type": "function", "function": item}
+        is_wrapped = isinstance(item, dict) and "function" in omit_nulls(record, item)
+        wrapped = item if is_wrapped else {"type": "function", "function": item}
         if not isinstance(wrapped["function"], dict) or not isinstance(wrapped["function"].get("name"), str):
             raise record.reject(f"{field}[{index}]", item, '{"name": ..., ...}')
         functions.append(_check_json(record, field, wrapped))

@@ -35,6 +35,8 @@ def workspace(tmp_path, monkeypatch):
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path / "home"))
     write_model(tmp_path / "base")
     write_model(tmp_path / "other", model_type="gpt2")
+    write_model(tmp_path / "bert", model_type="distilbert")
+    write_model(tmp_path / "timm", model_type=None, architecture="resnet50")
     write_chats(tmp_path / "chats.jsonl")
     write_chats(tmp_path / "bad.jsonl", '{"messages": [{"role": "user"}]}')
 
@@ -78,6 +80,8 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
     ("line", "message"),
     [
         ("other chats.jsonl", "model_type is 'gpt2'"),
+        ("./bert chats.jsonl", pattern("finetune_use_bert_example", type="'distilbert'")),
+        ("./timm chats.jsonl", pattern("finetune_use_resnet_example", type="'resnet50'")),
         ("./bse chats.jsonl", pattern("hub_similar_folder", folder=".*/base")),
         (". chats.jsonl", pattern("finetune_config")),
         ("base bad.jsonl", "bad.jsonl, line 21"),

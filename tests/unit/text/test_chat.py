@@ -231,7 +231,9 @@ def test_tool_call_messages_and_parts_join_their_answer():
         parse({"messages": [MESSAGES[0], answer, calls[0] | {"loss": False}]})
 
 
-@pytest.mark.parametrize("flags", [{"loss_weight": 0.0}, {"loss_scale": 0}, {"weight": 1, "training": False}])
+@pytest.mark.parametrize(
+    "flags", [{"loss_weight": 0.0}, {"loss_scale": 0}, {"loss_mask": 0}, {"weight": 1, "training": False}]
+)
 def test_each_loss_flag_masks_its_answer(flags):
     assert parse({"messages": [MESSAGES[0], MESSAGES[1] | flags, *MESSAGES[2:]]}).trained == [False, True]
     assert parse({"conversation": [{"human": "a", "assistant": "b"} | flags]}).trained == [False]
@@ -257,6 +259,12 @@ def test_a_text_part_is_masked_on_its_own(model):
         (chat("a", [{"text": "b", "weight": 2}]), "weight"),
         (chat("a", "b") | {"doNotTrain": True}, "doNotTrain"),
         ({"text": "a", "Weight": "0"}, "Weight"),
+        ({"messages": [MESSAGES[0], MESSAGES[1] | {"loss_mask": 0.5}]}, "loss_mask"),
+        (chat("a", "b") | {"loss_mask": [0, 1]}, "loss_mask"),
+        (chat("a", "b") | {"used_in_training": "False"}, "used_in_training"),
+        (chat("a", "b") | {"train_on": "last_round"}, "train_on"),
+        (chat("a", "b") | {"roles_to_train": ["assistant"]}, "roles_to_train"),
+        (chat("a", "b") | {"loss_scale": "hermes"}, "loss_scale"),
         ({"input_ids": [1, 2], "labels": [1, 2], "loss_weights": [1, 0]}, "loss_weights"),
     ],
 )
@@ -266,6 +274,13 @@ def test_an_unsupported_loss_flag_is_refused_or_noted(model, record, field):
         preview([path], model, TextOptions(256, strict=True))
     [_, note] = preview([path], model, TextOptions(256)).notes
     assert has_code(note, "text_flags_ignored", fields=f"'.*{field}'")
+
+
+@pytest.mark.parametrize("value", ["Ultra, Nano", ["Super"]])
+def test_a_column_that_names_models_is_only_noted(model, value):
+    path = write_records(model.parent, chat("a", "b") | {"used_in_training": value})
+    [_, note] = preview([path], model, TextOptions(256, strict=True)).notes
+    assert has_code(note, "text_flags_ignored", fields="'used_in_training'")
 
 
 def test_fields_that_keep_the_text_are_not_refused(model):

@@ -28,7 +28,7 @@ from workers.numerics.flat_buffer import average
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, sha256_of
 
-RULES = "6"
+RULES = "7"
 """The numerics version. Increment it when a release changes a program's results."""
 
 

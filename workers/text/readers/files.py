@@ -198,11 +198,16 @@ def _read_parquet(path: Path) -> Iterator[Record]:
             STARTUP.advance("building")
             for row in batch.to_pylist():
                 number += 1
-                yield Record({name: _drop_nulls(value) for name, value in row.items()}, path.name, number, is_row=True)
+                record = Record({}, path.name, number, is_row=True)
+                record.update({name: _drop_nulls(record, value) for name, value in row.items()})
+                yield record
 
 
-def _drop_nulls(value: Any) -> Any:
+def _drop_nulls(record: Record, value: Any) -> Any:
     """Remove null struct fields: Parquet gives each struct the fields of all others in its column."""
-    if isinstance(value, dict):
-        return {name: _drop_nulls(item) for name, item in value.items() if item is not None}
-    return [_drop_nulls(item) for item in value] if isinstance(value, list) else value
+    if not isinstance(value, dict):
+        return [_drop_nulls(record, item) for item in value] if isinstance(value, list) else value
+    struct = {name: _drop_nulls(record, item) for name, item in value.items() if item is not None}
+    if len(struct) < len(value):
+        record.structs[id(struct)] = struct, [name for name in value if name not in struct]
+    return struct

@@ -81,6 +81,16 @@ class Record(dict[str, Any]):
         """The prompt columns that are left out because they repeat the answer."""
         self.is_conversation = False
         """Whether the record is for a chat template, unlike plain text and token ids."""
+        self.is_packed = False
+        """Whether the record is a row of token ids with several documents."""
+        self.is_legacy = False
+        """See `TextOptions.is_legacy`."""
+        self.structs: dict[int, tuple[dict[str, Any], list[str]]] = {}
+        """Each Parquet struct that had null fields, and their names, by its `id`."""
+        self.removed_nulls: list[str] = []
+        """Those of these fields that the model or a reward function would have got."""
+        self.kept_nulls: list[str] = []
+        """The null fields that the model gets."""
 
     @classmethod
     def of_error(cls, error: ProgramError, file: str, line: int) -> "Record":

@@ -1,0 +1,101 @@
+"""Nested objects that an Arrow table has merged are read alike from JSON and Parquet, or a note names their nulls."""
+
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.messages import has_code
+from tests.unit.text.conftest import GENERATION_PROMPT, list_codes, write_records
+from workers.text.dataset import TextOptions, load_dataset
+from workers.text.tokenizer import Tokenizer
+
+pytestmark = pytest.mark.slow
+TEMPLATE = (
+    "{{ tools | tojson }}{% for m in messages %}<{{ m.role }}>{{ m.content }}"
+    "{% for call in m.tool_calls or [] %}{{ call | tojson }}{% endfor %}<end>{% endfor %}" + GENERATION_PROMPT
+)
+USER = {"role": "user", "content": "a"}
+ANSWER = {"role": "assistant", "content": "b"}
+
+
+def call(name, arguments, **fields):
+    return {
+        "messages": [USER, ANSWER | {"tool_calls": [{"function": {"name": name, "arguments": arguments}} | fields]}]
+    }
+
+
+def define(name, **properties):
+    return {"messages": [USER, ANSWER], "tools": [{"name": name, "parameters": {"properties": properties}}]}
+
+
+def read(model, path, **options):
+    """Return the text of each record, and the notes."""
+    data = load_dataset([path], model, TextOptions(300, False, template=TEMPLATE, **options))
+    texts = [Tokenizer(model).decode(ids[: positions.argmax() + 1].tolist()) for ids, positions, _ in data.train]
+    return texts, data.notes[:-1]  # the last one is on the replaced template
+
+
+def write_merged(folder, records):
+    """Write a table as `Dataset.to_json` and `Dataset.to_parquet` do."""
+    table = pa.Table.from_pylist(records)
+    pq.write_table(table, folder / "data.parquet")
+    return write_records(folder, *table.to_pylist()), folder / "data.parquet"
+
+
+@pytest.mark.parametrize(
+    ("records", "fields"),
+    [
+        ([call("f", {"city": "Oslo"}), call("g", {"minutes": 5})], "'f.minutes', 'g.city'"),
+        ([call("f", {"at": [{"x": 1}]}), call("g", {"at": [{"y": 2}]})], "'f.y', 'g.x'"),
+        ([define("f", city={"type": "string"}), define("g", minutes={"type": "integer"})], "'f.minutes', 'g.city'"),
+    ],
+)
+def test_merged_tools_are_noted_in_both_formats(model, records, fields):
+    clean, notes = read(model, write_records(model.parent, *records))
+    assert list_codes(notes) == []
+    as_json, as_parquet = write_merged(model.parent, records)
+    texts, [_, note] = read(model, as_parquet)
+    assert texts == clean
+    assert has_code(note, "text_nulls_removed", count=2, fields=fields)
+    texts, [_, note] = read(model, as_json)
+    assert all(": null" in text for text in texts)
+    assert has_code(note, "text_nulls_kept", count=2, fields=fields)
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        [{"messages": [USER, ANSWER | {"weight": 1}]}, {"messages": [USER, {"from": "gpt", "value": "c"}]}],
+        [{"messages": [USER, ANSWER]}, {"messages": [USER, {"role": "assistant", "text": "c"}]}],
+        [
+            {"messages": [{"role": "assistant", "content": [part]}]}
+            for part in ({"text": "b"}, {"type": "text", "value": "c"})
+        ],
+        [call("f", {"x": 1}), call("g", {"x": 2}, id="1")],
+    ],
+)
+def test_null_fields_of_messages_parts_and_calls_are_absent(model, records):
+    clean, _ = read(model, write_records(model.parent, *records))
+    for path in write_merged(model.parent, records):
+        texts, notes = read(model, path)
+        assert (texts, list_codes(notes)) == (clean, [])
+
+
+def test_intended_nulls_are_kept_without_a_note(model):
+    path = write_records(model.parent, call("f", json.dumps({"x": None})), define("f", x={"default": None}))
+    texts, notes = read(model, path)
+    assert ('"x": null' in texts[0], '"default": null' in texts[1], list_codes(notes)) == (True, True, [])
+
+
+def test_a_null_in_a_tool_result_is_noted(model):
+    path = write_records(model.parent, {"messages": [USER, {"role": "tool", "content": {"x": None}}, ANSWER]})
+    assert has_code(read(model, path)[1][1], "text_nulls_kept", fields=r"'messages\[\].content.x'")
+
+
+def test_nulls_that_reward_functions_do_not_get_are_noted(model):
+    _, path = write_merged(model.parent, [{"prompt": [USER], "kwargs": {name: 1}} for name in "xy"])
+    data = load_dataset([path], model, TextOptions(64, False, prompts=True))
+    assert data.train[0].columns == {"kwargs": {"x": 1}}
+    assert has_code("\n".join(data.notes), "text_nulls_removed", fields="'kwargs.y', 'kwargs.x'")
