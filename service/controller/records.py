@@ -185,7 +185,9 @@ def _clean_up_and_read_lineage(stores: Stores, snapshot: Snapshot, trusted: int 
     if trusted is not None:
         fence = seal_after_rows(stores, job, snapshot.last + 1, trusted, is_rewind=True)
         stores.deleter.delete_voided(job, fence, trusted)
-    return read_summaries(stores.storage, job)
+    entries = read_summaries(stores.storage, job)
+    stores.deleter.delete_obsolete_seals(job, entries)
+    return entries
 
 
 def store_embedded_records(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:

@@ -4,7 +4,7 @@ Each method requires one kind of proof that no progress is lost. The absence of 
 a copy or a restore may be under way. docs/decisions/deletion.md lists the callers.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from service.store.checkpoints import CheckpointStore
@@ -12,12 +12,14 @@ from workers.common.storage.completions import delete_completions
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
+    Entry,
     Seal,
     abandon,
     conformance_folder,
     read_summaries,
     remove_debris,
     retire,
+    select_obsolete_seals,
 )
 
 
@@ -43,6 +45,12 @@ class Deleter:
         for entry in read_summaries(self.storage, job, fence.number):
             if isinstance(entry, Checkpoint) and entry.step > trusted:
                 retire(self.storage, job, entry.number)
+
+    def delete_obsolete_seals(self, job: str, entries: Sequence[Entry]) -> None:
+        """Delete the seals among a job's entries that newer seals replace."""
+        for fence in select_obsolete_seals(entries):
+            self.rows.require_own_storage(self.storage)
+            retire(self.storage, job, fence.number)
 
     def delete_unpublished(self, job: str, generation: int | None = None) -> None:
         """Delete the files of incomplete saves, if the manifests of all recorded checkpoints are there to tell."""

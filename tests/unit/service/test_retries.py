@@ -1,4 +1,4 @@
-"""Which failures count against a default retry budget, and lengthen the backoff."""
+"""What a long job forgets: failures that are not in a row, and the seals of old restarts."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from service.control.health.retries import choose_backoff, count_failures_in_row
 from service.control.state.job import GenerationSpeed, PastFailure, Snapshot
 from tests.builders import job
 from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import KEPT_SEALS, Broken, Checkpoint, Seal, select_obsolete_seals
 
 DAY_IN_STEPS = 86_400
 
@@ -41,3 +42,10 @@ def test_failed_audits_and_a_stall_of_hccl_count_for_a_day_of_new_steps(step, is
     assert count_failures_in_row(build_snapshot([0], step, "CORRUPTION"), "CORRUPTION") == is_remembered
     stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
     assert has_hccl_failed(build_snapshot([0], step, "NODE_LOST", cause=stall)) == is_remembered
+
+
+def test_old_seals_are_deleted_unless_they_void_a_checkpoint_or_record_a_rewind():
+    seals = [Seal(number, number, 10 * number, is_rewind=number == 2) for number in range(1, KEPT_SEALS + 5)]
+    late = Checkpoint(99, generation=2, step=35, manifest={})
+    assert select_obsolete_seals([*seals, late]) == [seals[0], seals[3]]
+    assert select_obsolete_seals([*seals, Broken(99, "missing")]) == []

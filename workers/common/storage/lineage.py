@@ -29,6 +29,8 @@ Json = dict[str, Any]
 PIECES_SEPARATOR = b',\n"pieces": '
 """Ends the summary of a manifest. JSON strings cannot contain it."""
 SUMMARY_READ_BYTES = 256 << 10
+KEPT_SEALS = 8
+"""Each restart reads all seals, so a long job keeps only these. They still fence off every earlier generation."""
 RESTORE_POINT = "restore_point"
 """A rollback may return to this step."""
 BEST = "best"
@@ -299,6 +301,20 @@ def select_valid_checkpoints(entries: list[Entry]) -> list[Entry]:
     return [entry for entry in entries if is_selected(entry)]
 
 
+def select_obsolete_seals(entries: Sequence[Entry]) -> list[Seal]:
+    """Return the seals that newer ones replace. One that voids a stored checkpoint or records a rewind stays."""
+    if any(isinstance(entry, Broken) for entry in entries):
+        return []  # it may return as a checkpoint that a seal voids
+    checkpoints = [entry for entry in entries if isinstance(entry, Checkpoint)]
+
+    def is_needed(fence: Seal) -> bool:
+        voids_one = any(each.generation < fence.generation and each.step > fence.ended for each in checkpoints)
+        return voids_one or fence.is_rewind
+
+    seals = [entry for entry in entries if isinstance(entry, Seal)]
+    return [fence for fence in seals[:-KEPT_SEALS] if not is_needed(fence)]
+
+
 def publish(storage: Storage, job: str, body: Json, after: int = 0) -> int | None:
     """Publish a manifest and return its number, or None if a later generation has published a later step.
 
@@ -499,7 +515,7 @@ def abandon(storage: Storage, job: str) -> None:
 
 
 def retire(storage: Storage, job: str, number: int) -> None:
-    """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards. Frozen weights stay."""
+    """Delete an entry: write its tombstone, then remove it, then a checkpoint's shards. Frozen weights stay."""
     entry = _read_summary(storage, job, number)
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
