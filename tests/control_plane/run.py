@@ -210,9 +210,8 @@ class Run:
 
     def check(self) -> None:
         """Check the invariants with SQL queries."""
+        self.check_jobs()
         with reading(self.engine) as connection:
-            for row in connection.execute(JOBS).mappings():
-                self._check_job(row)
             for row in connection.execute(OPEN_COUNTS).mappings():
                 _hold(row["open"] == 1, f"{row['open']} {row['state']} generations of {row['job']}")
             kept = [(row.job, row.number, row.step) for row in connection.execute(KEPT_CHECKPOINTS)]
@@ -229,6 +228,12 @@ class Run:
         ]
         for job in self.jobs:
             _hold(len({item for item in trains if item[0] == job}) <= 1, f"two generations of {job} train")
+
+    def check_jobs(self) -> None:
+        """Check the jobs' rows, and remember their phases and steps."""
+        with reading(self.engine) as connection:
+            for row in connection.execute(JOBS).mappings():
+                self._check_job(row)
 
     def _check_capacity(self, rows: Sequence[Any]) -> None:
         """Check that the hosts overbook no node and exceed no team's limit."""
