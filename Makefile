@@ -174,14 +174,18 @@ $(TOOLS)/aarch64/.installed: deploy/runtime.txt tests/arm/create_environment.sh 
 	tests/arm/create_environment.sh $(@D) $(BIN)/python
 	@touch $@
 
+$(TOOLS)/slurm/.installed: tests/nodes/unpack_slurm.sh
+	$< $(@D)
+	@touch $@
+
 # `system` inherits the additional packages, which CI does not need.
 test-image endurance: DEBIAN_PACKAGES += buildah debootstrap
 test-image: system setup ## build the Dockerfile with Buildah, and run the Compose services from the image; needs root and Debian 12
 	$(BIN)/pytest -q --durations=5 tests/deploy/test_built_image.py
 
 # These files load all cores, need 15 GB of memory, or depend on timing.
-ALONE := tests/e2e/test_false_alarms.py tests/e2e/test_large_models.py tests/nodes/test_bad_nodes.py tests/nodes/test_soak.py
-endurance: system setup tools test-arm ## run the long tests that CI omits (hours on two cores)
+ALONE := tests/e2e/test_false_alarms.py tests/e2e/test_large_models.py tests/nodes/test_bad_nodes.py tests/nodes/test_slurm.py tests/nodes/test_soak.py
+endurance: system setup tools test-arm $(TOOLS)/slurm/.installed ## run the long tests that CI omits (hours on two cores)
 	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance $(ALONE:%=--ignore=%)
 	$(BIN)/pytest -q -m endurance $(ALONE)
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
