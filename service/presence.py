@@ -19,6 +19,8 @@ from workers.common.messages.reason import Reason
 
 FILE = "supervisor.host"
 LAUNCH = "launch"
+EDIT = "edit"
+"""In place of a command: a brief change to the saved state of `muster launch`."""
 SAVED_DATABASES = "databases"
 """The directory in which `muster launch` keeps copies of the databases."""
 RENEWAL_SECONDS = 1.0
@@ -64,7 +66,7 @@ def refuse_launch_home(home: Path) -> None:
 def is_launched_here(home: Path) -> bool:
     """Return whether `muster launch` runs the service of a home directory on this host."""
     found = read_other_host(home)
-    if found is None or found.pid_namespace != identify_pid_namespace():
+    if found is None or found.command != LAUNCH or found.pid_namespace != identify_pid_namespace():
         return False
     return Path(f"/proc/{found.pid}").exists() and is_fresh(home)
 
@@ -92,8 +94,9 @@ def holding_home(home: Path, command: str, on_loss: Callable[[Presence], None]) 
 
 
 def announce_host(home: Path, command: str) -> None:
-    """Name this host in the file, for `muster up`, `serve` or `launch`."""
-    own = Presence(socket.gethostname(), identify_pid_namespace(), command, pid=os.getpid() if command == LAUNCH else 0)
+    """Name this host in the file, for `muster up`, `serve` or `launch`, or for an edit."""
+    pid = os.getpid() if command in (LAUNCH, EDIT) else 0
+    own = Presence(socket.gethostname(), identify_pid_namespace(), command, pid=pid)
     with suppress(OSError):  # the service must start on a full disk, so that jobs can be deleted
         (home / FILE).unlink(missing_ok=True)
         write_private(home / FILE, json.dumps(asdict(own)))
@@ -155,6 +158,8 @@ def find_live_host(home: Path) -> Presence | None:
 
 def advise_start(home: Path) -> str:
     """Return the remedy if the service of a home directory does not answer on this host."""
+    if is_launch_home(home):
+        return Reason.of("launch_not_here", folder=str(home))
     if (other := read_other_host(home)) is None:
         return "start it with `muster up`"
     return f"it was started on the host {other.host}, so run this command there, or use `muster login URL`"

@@ -8,7 +8,19 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from api.cli.render import sanitize
-from api.cli.shell import JOB_FAILED, AsJson, Job, command, connect, err, find_jobs, out, print_json, show
+from api.cli.shell import (
+    JOB_FAILED,
+    AsJson,
+    Job,
+    command,
+    connect,
+    err,
+    find_jobs,
+    out,
+    print_json,
+    require_live_service,
+    show,
+)
 from api.client import Client, Replay, changed
 from api.installation import require_full_installation
 from api.responses import TERMINAL_PHASES
@@ -118,6 +130,7 @@ def _await_reports(client: Client, job: str, replays: Sequence[Replay]) -> list[
             active = [each for each in jobs if each["phase"] not in TERMINAL_PHASES]
             if not active:
                 break
+            require_live_service(client, active[0])
             done = sum(max(0, each["step"] - item["start"]) for each, item in zip(jobs, replays, strict=True))
             progress.update(bar, completed=done, description=sanitize(active[0]["reason"]))
             time.sleep(POLL_SECONDS)

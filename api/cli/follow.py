@@ -110,7 +110,8 @@ class JobFeed:
         self._shown_step = 0
         self._after = 0
         self._printed = {"submitted", ""}
-        self._last_line = 0
+        self.last_line = 0
+        """The id of the latest log line that was yielded or skipped."""
         self._is_stale = False
         self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
 
@@ -119,7 +120,7 @@ class JobFeed:
         while events := self._client.rows(self._job, "events", after=self._after):
             self._after = events[-1]["id"]
         for row in self._client.rows(self._job, "logs", rank=0, tail=True, limit=1):
-            self._last_line = row["id"]
+            self.last_line = row["id"]
 
     def news(self, status: Json) -> Iterator[str]:
         """Yield lines for new events, a changed waiting reason, progress and a controller outage."""
@@ -159,8 +160,8 @@ class JobFeed:
 
     def output(self) -> Iterator[str]:
         """Yield the new log lines of rank 0 in pages, because each print redraws the progress bar."""
-        while rows := self._client.rows(self._job, "logs", rank=0, after=self._last_line):
-            self._last_line = rows[-1]["id"]
+        while rows := self._client.rows(self._job, "logs", rank=0, after=self.last_line):
+            self.last_line = rows[-1]["id"]
             yield "\n".join(sanitize(row["text"]) for row in rows)
 
 

@@ -412,7 +412,7 @@ def stale_warning(job: Json) -> str | None:
     if job["phase"] in TERMINAL_PHASES or age <= STALE_SECONDS:
         return None
     is_disk = (job.get("reason_parts") or {}).get("kind") == "disk_status"  # the reason then has the remedy
-    remedy = "" if is_disk else "; see `muster up`"
+    remedy = "" if is_disk else "; see `muster doctor`"
     return f"as of {format_duration(age)} ago: no controller update since then{remedy}"
 
 

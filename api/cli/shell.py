@@ -1,15 +1,16 @@
 """Shared CLI infrastructure: command registration, job lookup, error handling and table output.
 
 Exit codes: 0 success; 1 the followed job or local run failed or was cancelled, or a doctor check or drill failed; 2
-usage error; 3 request rejected; 4 API unreachable; 75 `muster launch` stopped before its job ended.
+usage error; 3 request rejected; 4 API unreachable; 75 `muster launch` needs another allocation to continue its job.
 """
 
 import functools
 import json
+import math
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from tarfile import TarError
@@ -32,6 +33,7 @@ from service.presence import is_launch_home, is_launched_here, refuse_launch_hom
 from service.settings import Settings, load_settings
 from workers.common.errors import WorkerError
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
+from workers.common.messages.reason import Reason
 
 Command = Callable[..., None]
 app = typer.Typer(cls=GroupedCommands, no_args_is_help=True, pretty_exceptions_enable=False)
@@ -75,9 +77,10 @@ def home() -> Path:
     return Path(os.environ.get(HOME) or Path.home() / ".muster").resolve()
 
 
-def load_home_settings() -> Settings:
+def load_home_settings(*, allows_launch: bool = False) -> Settings:
     """Return the home directory's settings. Raises NotReachable if Muster was never started there."""
-    refuse_launch_home(home())
+    if not allows_launch:
+        refuse_launch_home(home())
     try:
         return load_settings(home())
     except FileNotFoundError as error:
@@ -97,8 +100,24 @@ def connect() -> Client:
     if not IS_FULL and not (home() / "settings.json").exists():
         raise NotReachable("no service is configured; run `muster login URL`, or set MUSTER_URL and MUSTER_TOKEN")
     if IS_FULL and is_launch_home(home()) and not is_launched_here(home()):
-        return _clients.enter_context(Client(*_serve_saved_state()))
+        return _clients.enter_context(SavedStateClient(*_serve_saved_state()))
     return _clients.enter_context(Client.of_home(home()))
+
+
+class SavedStateClient(Client):
+    """A client for the saved state of `muster launch`, in which no job advances. It refuses to wait for one."""
+
+    def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[responses.Job]:
+        """See Client.watch."""
+        for status in super().watch(job, limit, every):
+            yield status
+            require_live_service(self, status)
+
+
+def require_live_service(client: Client, job: responses.Job) -> None:
+    """Raise ValueError if a wait for this job would never end, because it runs only in an allocation."""
+    if isinstance(client, SavedStateClient) and job["phase"] not in TERMINAL_PHASES:
+        raise ValueError(Reason.of("launch_job_waits", job=job["id"], folder=str(home())))
 
 
 @functools.cache
@@ -108,7 +127,7 @@ def _serve_saved_state() -> tuple[str, str]:
 
     url, token, saved_at = _clients.enter_context(serving_saved_state(home()))
     _clients.callback(_serve_saved_state.cache_clear)
-    err.print(f"note: this is the read-only state that `muster launch` saved at {saved_at.astimezone():%F %T}")
+    err.print(f"note: `muster launch` saved this state at {saved_at.astimezone():%F %T}; jobs run only in allocations")
     return url, token
 
 

@@ -53,6 +53,8 @@ def seal_lineage(stores: Stores, job: str, generation: int, reported: int) -> Se
     """Seal the lineage before a generation. The result names a later one if this number has been used before."""
     storage = stores.storage
     done = seal_after_rows(stores, job, generation, reported)
+    if done.generation > generation:  # a controller that has lost the storage must not pass its successor's fence
+        stores.checkpoints.require_own_storage(storage)
     successors = (name(job, done.number + 1) for name in (key, retired_key))
     if all(storage.size(name) is None for name in successors):
         return SealSeen(done.generation, done.number)

@@ -1,17 +1,23 @@
 """Detection of this node's place in a batch allocation, from options or from the platform's environment variables."""
 
+import ipaddress
 import os
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
 
 from service.errors import Unsupported
+from service.install.home import own_address
 from workers.common.messages.reason import Reason
 
 SAVE_LEAD_SECONDS = 180.0
 """How long before a time limit the job saves and stops: the default `limits.stop`, and a minute to shut down."""
 MAX_LEAD_SHARE = 0.25
 """The largest part of a short allocation that this lead takes."""
+ROUTES = Path("/proc/net/route")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,51 @@ def _require_one_process_per_node(values: Mapping[str, str], platform: Platform,
     for name, count in expected.items():
         if _read_integer(values, name, least=1) not in (None, count):
             raise Unsupported(Reason.of("launch_once_per_node", name=name, value=values[name], count=count))
+
+
+def is_surplus_process(environ: Mapping[str, str]) -> bool:
+    """Return whether ModelArts has started this process for an NPU other than the node's first.
+
+    Its preset Ascend images run the boot file once per NPU, and wait until all of them have exited with 0.
+    """
+    is_per_device = all(environ.get(name) for name in (MODELARTS.nodes, "RANK_ID", "RANK_SIZE"))
+    return is_per_device and bool(_read_integer(environ, "ASCEND_DEVICE_ID", least=0))
+
+
+def find_head_address(name: str) -> str:
+    """Return the address at which other nodes reach this one, which has that name. Raises Unsupported."""
+    if (own := own_address(name)) is not None:
+        return own
+    if not _is_hidden_by_loopback(name):  # a pod's name may resolve late
+        return name
+    is_up = {interface: status.isup for interface, status in psutil.net_if_stats().items()}
+    addresses = {
+        entry.address: interface
+        for interface, entries in psutil.net_if_addrs().items()
+        for entry in entries
+        if entry.family == socket.AF_INET and is_up.get(interface) and not _is_loopback(entry.address)
+    }
+    routes = [line.split() for line in ROUTES.read_text().splitlines()[1:]]
+    defaults = {route[0] for route in routes if route[1] == route[7] == "00000000"}  # the destination and the mask
+    usable = [address for address, interface in addresses.items() if interface in defaults] or list(addresses)
+    if not addresses:  # without a network, all nodes are on this host
+        return name
+    if len(usable) > 1:
+        raise Unsupported(Reason.of("launch_loopback_name", name=name, addresses=", ".join(usable)))
+    return usable[0]
+
+
+def _is_hidden_by_loopback(name: str) -> bool:
+    """Return whether a host's name resolves to loopback, as Debian's /etc/hosts makes it. `localhost` is meant to."""
+    try:
+        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(name, 0)]
+    except OSError:
+        return False
+    return name not in ("localhost", *addresses) and all(map(_is_loopback, addresses))
+
+
+def _is_loopback(address: str) -> bool:
+    return ipaddress.ip_address(address).is_loopback
 
 
 def _read_integer(values: Mapping[str, str], name: str, least: int) -> int | None:

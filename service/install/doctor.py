@@ -20,7 +20,7 @@ from service.install.ray_tls import find_tls_mismatch
 from service.install.reconciliation import compare_files, find_undecryptable
 from service.install.secret_files import RAY_TOKEN, ROLE_TOKENS, is_mounted
 from service.install.storage_setup import SERVICE_TIMEOUTS
-from service.presence import advise_start
+from service.presence import advise_start, is_launched_here
 from service.settings import Settings
 from service.store.engine import open_engine, reading
 from service.store.identity import IdentityStore, describe_open_oidc, describe_unlimited_oidc
@@ -56,6 +56,9 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield from (("npus", None, f"warning: {text}") for text in list_npu_warnings(os.environ))
     if settings.joined:  # the other checks need the control plane's settings
         yield from _check_joined_node(settings)
+        return
+    if settings.is_launched and not is_launched_here(settings.home):
+        yield "service", None, advise_start(settings.home)
         return
     database = list(_check_database(settings))
     yield from database

@@ -4,76 +4,220 @@ Checkpoints go directly to the shared storage. A copy that SIGKILL has left behi
 like a restored backup.
 """
 
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 from service import presence
 from service.clock import utc_now
-from service.errors import Conflict, Unsupported
-from service.install.allocation import Allocation
+from service.control.decide import decide
+from service.control.scheduling.claims import Offer
+from service.control.state.continuation import Continuation
+from service.control.state.job import Job
+from service.control.state.observation import Dead, Seen
+from service.errors import Conflict, StorageMismatch, Unsupported
+from service.install.allocation import Allocation, find_head_address
 from service.install.copies import require_independent
-from service.install.home import free_port, own_address, prepare
+from service.install.home import free_port, prepare
+from service.install.launch_progress import load_progress
+from service.install.local_folder import creating_local_folder
 from service.install.restore import Section, reconcile
-from service.settings import Settings, in_url
+from service.settings import Settings, in_url, service_mark
+from service.store.archive import MAIN
 from service.store.backup import load_databases, save_databases
-from service.store.engine import disposing, open_databases, open_engine
+from service.store.continuation import ContinuationStore
+from service.store.engine import disposing, open_engine
+from service.store.jobs import JobStore
+from service.store.lease import new_term
+from service.store.logs import Wanted
 from service.store.ownership import OwnershipStore
+from service.store.queries import Queries
 from service.store.references import JobFiles, ReferenceStore
+from service.store.repository import Rows
 from service.store.requests import RequestStore
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
+from workers.common.wire.forks import INSTALLATION
+from workers.host.process import kill_marked, marks_below
+
+FENCED_GENERATIONS = 1000
+"""How many generation numbers a takeover leaves to its predecessor, whose controller may still be planning."""
+STAGING_PREFIX = "partial-"
+
+
+@dataclass(frozen=True, slots=True)
+class JobState:
+    """A job's row, and where it continues."""
+
+    job: Job
+    continuation: Continuation
 
 
 @contextmanager
-def claiming_home(home: Path) -> Iterator[None]:
-    """Keep other allocations out of a home directory. Raises Unsupported if one is using it."""
-    require_sole_use(home)
-    # The loser of a takeover notices it before each copy, and its controller by the storage's new owner.
-    with presence.holding_home(home, presence.LAUNCH, lambda _: None):
-        time.sleep(presence.RENEWAL_SECONDS)  # of two heads that start together, the later writer wins
-        require_sole_use(home)
-        yield
+def claiming_home(home: Path, command: str = presence.LAUNCH) -> Iterator[None]:
+    """Keep others out of a home directory. Waits for an edit, and raises Unsupported if an allocation is using it."""
+    while True:
+        while _is_edited(home):
+            time.sleep(presence.RENEWAL_SECONDS)
+        # The loser of a takeover notices it in `require_own_home`, and its controller by the storage's new owner.
+        with presence.holding_home(home, command, lambda _: None):
+            time.sleep(presence.RENEWAL_SECONDS)  # of two that start together, the later writer wins
+            if presence.read_other_host(home) is None:
+                yield
+                return
 
 
-def require_sole_use(home: Path) -> None:
-    """Raise Unsupported if another allocation is using the home directory."""
-    if (other := presence.find_live_host(home)) is not None:
+def _is_edited(home: Path) -> bool:
+    other = presence.find_live_host(home)
+    if other is not None and other.command != presence.EDIT:
         raise Unsupported(Reason.of("launch_home_in_use", folder=str(home), name=other.host))
+    return other is not None
 
 
 def open_home(settings: Settings, allocation: Allocation) -> tuple[Settings, list[Section]]:
     """Load the saved databases and take over the storage. Return the head's settings, and any warnings."""
     require_independent(settings)
     if allocation.nodes > 1:
-        host = own_address(allocation.head) or allocation.head
-        settings = settings.model_copy(update={"ray_address": f"{in_url(host)}:{free_port()}"})
+        address = f"{in_url(find_head_address(allocation.head))}:{free_port()}"
+        settings = settings.model_copy(update={"ray_address": address})
     settings = prepare(settings)
-    load_databases(settings.home / presence.SAVED_DATABASES, settings.database_folder)
-    report = reconcile(settings, utc_now(), adopts=True)
+    report = _take_over(settings)
+    if not load_progress(settings.home).is_released:
+        _fence_generations(settings)
     return settings, [section for section in report if section.listings]
 
 
-def save_home(settings: Settings) -> None:
-    """Copy the databases to the home directory. Raises Unsupported if another allocation has taken it over."""
-    require_sole_use(settings.home)
+def _take_over(settings: Settings, *, is_loaded: bool = False) -> list[Section]:
+    folder = settings.home / presence.SAVED_DATABASES
+    for staging in folder.glob(f"{STAGING_PREFIX}*"):  # a suspended predecessor then cannot finish its copy
+        shutil.rmtree(staging, ignore_errors=True)
+    if not is_loaded:
+        load_databases(folder, settings.database_folder)
+    report = reconcile(settings, utc_now(), adopts=True)
+    _end_cancelled_jobs(settings)
+    return report
+
+
+def _fence_generations(settings: Settings) -> None:
+    """Skip the numbers that a suspended allocation may use once it wakes, so that the next seal fences them all."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        store = JobStore(engine, term=0)
+        for job in store.versions():
+            last = store.load(job).snapshot.last
+            ReferenceStore(engine).skip_generations(job, last + FENCED_GENERATIONS, utc_now())
+
+
+def _end_cancelled_jobs(settings: Settings) -> None:
+    """Take the controller's decisions about cancelled jobs, whose ranks have ended with their allocation."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        store = JobStore(engine, new_term(engine, presence.LAUNCH, utc_now()))
+        for rows in map(store.load, store.versions()):
+            hosts = {host.number: Dead("", node_lost=True, is_cleaned_up=True) for host in rows.snapshot.hosts}
+            seen = Seen(hosts, displaced=frozenset(hosts))
+            current = rows
+            while current.snapshot.job.desired_run == "cancel" and not current.snapshot.job.phase.is_terminal:
+                decision = decide(current.snapshot, Offer((), NOTHING), seen, utc_now(), secrets.token_hex)
+                current = store.commit(current, decision, utc_now())
+
+
+@contextmanager
+def loading_home(home: Path) -> Iterator[Settings]:
+    """Yield the settings of a private copy of the saved databases."""
+    with creating_local_folder() as local:
+        load_databases(home / presence.SAVED_DATABASES, local)
+        yield Settings(home=home, local=local, is_launched=True)
+
+
+@contextmanager
+def editing_home(settings: Settings, version: object) -> Iterator[None]:
+    """Save the block's changes to a private copy, which was loaded after `read_version` had returned `version`.
+
+    Raises Unsupported during an allocation, or if the saved databases have changed since.
+    """
+    home = settings.home
+    if (other := presence.find_live_host(home)) is not None and other.command == presence.LAUNCH:
+        raise Unsupported(Reason.of("launch_read_only", name=other.host))
+    with claiming_home(home, presence.EDIT):
+        if read_version(home) != version:
+            raise Unsupported(Reason.of("launch_state_changed", folder=str(home)))
+        require_independent(settings)
+        _take_over(settings, is_loaded=True)
+        yield
+        _end_cancelled_jobs(settings)
+        save_home(settings)
+
+
+def read_version(home: Path) -> object:
+    """Return a value that changes whenever the databases are saved."""
+    with (home / presence.SAVED_DATABASES / MAIN).open("rb") as file:  # opening bypasses the attribute cache of NFS
+        found = os.fstat(file.fileno())
+    return found.st_ino, found.st_mtime_ns
+
+
+def require_own_home(settings: Settings) -> None:
+    """Raise StorageMismatch if another allocation or an edit has taken over the home directory."""
+    home = settings.home
     with disposing(open_engine(settings.database_url)) as engine:  # the other one may have ended already
-        OwnershipStore(engine, open_home_storage(settings.home), find_root(settings.home)).check("Launch again")
+        successor = OwnershipStore(engine, open_home_storage(home), find_root(home)).find_successor()
+    if successor or presence.read_other_host(home) is not None:
+        raise StorageMismatch(Reason.of("launch_home_lost", folder=str(home)))
+
+
+def kill_service(settings: Settings, supervisor: subprocess.Popen[bytes] | None) -> None:
+    """Kill a supervisor, its components and its ranks at once, so that none of them saves anything."""
+    if supervisor is None or supervisor.poll() is not None:
+        return
+    supervisor.send_signal(signal.SIGSTOP)  # it would restart them
+    for process in psutil.Process(supervisor.pid).children(recursive=True):
+        with suppress(psutil.Error):
+            process.kill()
+    supervisor.kill()
+    os.environ[INSTALLATION] = service_mark(settings.home)  # a copy of the home directory has the same job ids
+    kill_marked(*marks_below(settings.scratch), below=settings.scratch)
+    supervisor.wait()
+
+
+def save_home(settings: Settings) -> None:
+    """Copy the databases to the home directory. Raises StorageMismatch if it has been taken over."""
     folder = settings.home / presence.SAVED_DATABASES
     folder.mkdir(exist_ok=True)
-    save_databases(settings.database_folder, folder)
+    with tempfile.TemporaryDirectory(prefix=STAGING_PREFIX, dir=folder) as staging:
+        require_own_home(settings)  # a later takeover removes the staging directory
+        save_databases(settings.database_folder, Path(staging), folder)
 
 
 def load_jobs(settings: Settings) -> dict[str, JobFiles]:
-    """Return the jobs by id, without the service."""
+    """Return the jobs by id, newest first, without the service."""
     with disposing(open_engine(settings.database_url)) as engine:
         return dict(ReferenceStore(engine).load().jobs)
 
 
-def hold_job(settings: Settings, job: str) -> None:
-    """Pause a job before the service starts, so that it does not resume on the first node alone."""
-    engine, bulk = open_databases(settings.database_url, settings.metrics_url)
-    with disposing(engine), disposing(bulk), suppress(Conflict):  # a job that is ending needs no nodes
-        RequestStore(engine).pause(job, True, utc_now())
+def load_state(settings: Settings, job: str) -> JobState:
+    """Return a job's state, without the service."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        return JobState(Queries(engine, engine).load(job), ContinuationStore(engine).load(job))
+
+
+def load_lines(settings: Settings, job: str, after: int) -> Rows:
+    """Return the next page of rank 0's log lines, without the service."""
+    with disposing(open_engine(settings.database_url)) as engine, disposing(open_engine(settings.metrics_url)) as bulk:
+        return Queries(engine, bulk).lines(job, Wanted(after=after), rank=0, generation=None)
+
+
+def set_paused(settings: Settings, jobs: Sequence[str], *, is_paused: bool) -> None:
+    """Pause or resume jobs, with or without the service."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        for job in jobs:
+            with suppress(Conflict):  # a job that is ending needs no nodes
+                RequestStore(engine).pause(job, is_paused, utc_now())

@@ -15,10 +15,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from service.install.allocation import Allocation
+from service.install.lifetime import answers
 from service.settings import write_private
 
 FOLDER = "rendezvous"
 POLL_SECONDS = 0.5
+PROBE_SECONDS = 10.0
+"""After this long without a heartbeat, which needs disk space, a worker checks whether the Ray head answers."""
 
 
 @dataclass(slots=True)
@@ -54,7 +57,7 @@ def announcing(folder: Path) -> Iterator[Announcement]:
 
     def keep_publishing() -> None:
         while not is_done.wait(POLL_SECONDS):
-            with suppress(OSError):  # workers tolerate a short outage, and report a long one
+            with suppress(OSError):  # as on a full disk; workers then stay while the Ray head answers
                 publish()
 
     _take_requests(folder)  # a dead worker must not count, and a live one repeats its request
@@ -65,7 +68,8 @@ def announcing(folder: Path) -> Iterator[Announcement]:
     finally:
         is_done.set()
         thread.join()
-        publish()
+        with suppress(OSError):  # the workers then notice that the Ray head has gone
+            publish()
 
 
 def _take_requests(folder: Path) -> list[str]:
@@ -86,7 +90,7 @@ class HeadWatcher:
 
     @property
     def silence(self) -> float:
-        """The seconds since the head's last heartbeat, or since the start if it has not answered."""
+        """The seconds since the head's last sign of life, or since the start if it has not answered."""
         return time.monotonic() - self._changed_at
 
     def refresh(self) -> Announcement:
@@ -101,4 +105,7 @@ class HeadWatcher:
                     break
             if not self.latest.workers:
                 self._request.touch()
+        host, _, port = self.latest.ray_address.rpartition(":")
+        if port and self.silence > PROBE_SECONDS and answers((host.strip("[]"), int(port))):
+            self._changed_at = time.monotonic()
         return self.latest

@@ -56,8 +56,8 @@ def back_up(settings: Settings, target: Path) -> None:
         write_archive(folder, target)
 
 
-def save_databases(source: Path, target: Path) -> None:
-    """Replace the copies of two SQLite databases that are in use. `target` may be on a network file system.
+def save_databases(source: Path, staging: Path, target: Path) -> None:
+    """Replace the copies of two SQLite databases that are in use. `staging` and `target` may be on NFS.
 
     At any moment, the main database is the newer copy. Otherwise it would reuse the host numbers of stored logs.
     """
@@ -65,10 +65,9 @@ def save_databases(source: Path, target: Path) -> None:
         for file in (METRICS, MAIN):
             _copy_sqlite(source / file, Path(name, file))
         for file in (MAIN, METRICS):
-            staging = target / f"{file}.partial"
-            shutil.copyfile(Path(name, file), staging)
-            sync_path(staging)
-            staging.replace(target / file)
+            shutil.copyfile(Path(name, file), staging / file)
+            sync_path(staging / file)
+            (staging / file).replace(target / file)
     sync_path(target)
 
 

@@ -1,7 +1,8 @@
 """CLI commands for operators: backup, restore, and the reconciliation of the database with the storage."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,7 +15,8 @@ from api.cli.render import sanitize
 from api.cli.shell import command, home, load_home_settings, out, subcommand
 from service.clock import utc_now
 from service.install.storage_setup import report_as_unsupported
-from service.settings import write_private
+from service.presence import is_launch_home
+from service.settings import Settings, forget_original, write_private
 
 if TYPE_CHECKING:
     from service.install.restore import Section
@@ -83,16 +85,32 @@ def reconcile_storage(
     ] = False,
 ) -> None:
     """Update the database from the storage, and list missing and orphaned files. Muster must be stopped."""
-    from service.install.restore import reconcile, require_stopped
+    from service.install.restore import reconcile
 
     if adopt and (forget_missing or delete_orphans):
         raise ValueError("--adopt cannot be combined with other options; read its report before you delete anything")
-    settings = load_home_settings()
-    require_stopped(settings)
-    report = reconcile(
-        settings, utc_now(), forgets_missing=forget_missing, deletes_orphans=delete_orphans, adopts=adopt
-    )
+    with _opening_stopped_home(adopts=adopt) as settings:
+        report = reconcile(
+            settings, utc_now(), forgets_missing=forget_missing, deletes_orphans=delete_orphans, adopts=adopt
+        )
     out.print(_render(report, None))
+
+
+@contextmanager
+def _opening_stopped_home(*, adopts: bool) -> Iterator[Settings]:
+    """Yield the settings with which to change the databases. Raises Unsupported while a service uses them."""
+    from service.install import launch_home
+    from service.install.restore import require_stopped
+
+    if not is_launch_home(home()):
+        require_stopped(settings := load_home_settings())
+        yield settings
+        return
+    if adopts:
+        forget_original(home())
+    version = launch_home.read_version(home())
+    with launch_home.loading_home(home()) as settings, launch_home.editing_home(settings, version):
+        yield settings
 
 
 def _render(report: Iterable["Section"], limit: int | None) -> str:

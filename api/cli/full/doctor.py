@@ -57,7 +57,7 @@ def doctor(  # noqa: PLR0913, PLR0917 - options
 
 
 def _diagnose_installation() -> bool:
-    settings = load_home_settings()
+    settings = load_home_settings(allows_launch=True)
     argv = [sys.executable, "-P", "-m", "service", "doctor", "--home", str(settings.home)]
     process = subprocess.run(argv, env=service_environment(settings), capture_output=True, text=True, check=False)
     results = [Result(*json.loads(line)) for line in process.stdout.splitlines()]
@@ -83,7 +83,7 @@ def _plan_run(device: str, python: str, operators: Sequence[str], checks: Sequen
     request = run.DoctorRequest(kind, home(), selected, python, operators)
     if not nodes:
         return partial(run.run_acceptance, request)
-    if load_home_settings().joined:
+    if load_home_settings(allows_launch=True).joined:
         raise ValueError("--node needs the operator's token; run it on a machine that serves the API")
     with Client.of_home(home()) as client:
         return partial(run.run_across_nodes, request, choose_target(client.nodes(), nodes))

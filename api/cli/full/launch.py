@@ -15,7 +15,13 @@ from api.cli.full.node_options import Cpus, check_cpus, show_npu_warnings
 from api.cli.shell import app, err, subcommand
 from api.connection import NotReachable, drop_none
 from service.install import rendezvous
-from service.install.allocation import OPTIONS, choose_stop_time, count_allocated_cpus, detect_allocation
+from service.install.allocation import (
+    OPTIONS,
+    choose_stop_time,
+    count_allocated_cpus,
+    detect_allocation,
+    is_surplus_process,
+)
 from service.install.home import create_home
 from service.install.secret_files import RAY_TOKEN
 from service.settings import Settings, load_settings, read_token, write_private
@@ -54,6 +60,9 @@ def launch(
     words = words or []
     check_command(words)
     check_cpus(cpus)
+    if is_surplus_process(os.environ):
+        err.print("note: the process of ASCEND_DEVICE_ID 0 runs this node, with all of its NPUs")
+        return
     given = drop_none(**{OPTIONS.nodes: nnodes, OPTIONS.rank: node_rank, OPTIONS.head: master_addr})
     allocation = detect_allocation(os.environ, {flag: str(value) for flag, value in given.items()})
     cpus = count_allocated_cpus(os.environ) if cpus is None else cpus

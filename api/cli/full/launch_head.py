@@ -3,7 +3,9 @@
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
+from pathlib import Path
 
 from api.cli.follow import JobFeed
 from api.cli.full import launch_record
@@ -15,15 +17,18 @@ from api.client import MAX_OUTAGE_SECONDS, Client, Job, MusterError, NotReachabl
 from api.connection import is_transient
 from api.responses import TERMINAL_PHASES
 from service.clock import utc_now
+from service.control.state.continuation import Continuation, Source
 from service.control.state.job import Phase
+from service.errors import StorageMismatch
 from service.install import launch_home, lifetime
+from service.install.launch_progress import Progress, explain_futility, load_progress, save_progress, update_progress
 from service.install.rendezvous import Announcement, announcing
 from service.install.supervisor import ONE_MACHINE
 from service.presence import is_launch_home
 from service.settings import Settings, read_token
 from service.store.references import JobFiles
 from workers.common.errors import StorageError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 
 POLL_SECONDS = 1.0
 JOIN_SECONDS = 300.0
@@ -32,10 +37,31 @@ WORKER_SECONDS = 120.0
 """How long a head that ends early waits for workers to read its exit code."""
 CAPACITY_SECONDS = 300.0
 """How long the job may wait for capacity before the allocation is given up."""
+USER_SECONDS = 60.0
+"""How long the job may wait for its user: to be resumed, or for missing files."""
 COPY_SECONDS = 60.0
 """Interval between copies of the databases, unless the job saves a checkpoint or changes its phase or generation."""
 MAX_COPY_SHARE = 0.05
 """The largest part of the time that copying takes."""
+NOT_SUBMITTED = Continuation(Source.BEGINNING, 0, 0, keeps_progress=False)
+
+
+@dataclass(slots=True)
+class Head:
+    """The state of node 0 during an allocation."""
+
+    node: Node
+    settings: Settings
+    job: str | None
+    """The job that the head follows, or None until the command has submitted one."""
+    progress: Progress
+    held: Sequence[str] = ()
+    """The jobs that the head has paused until all nodes have joined. No copy of the databases shows that."""
+    feed: JobFeed | None = None
+    """The job's feed, if it is a script."""
+    last_reason: str = ""
+    obstacle: Reason = NOTHING
+    """The job's current wait, if another allocation would not end it."""
 
 
 def run_head(node: Node, words: Sequence[str]) -> int:
@@ -67,68 +93,172 @@ def _run_job(node: Node, words: Sequence[str], news: Announcement) -> tuple[int,
     settings, warnings = launch_home.open_home(node.settings, node.allocation)
     for section in warnings:
         err.print(sanitize("\n  ".join([section.heading, *(item.render() for item in section.listings)])))
-    job = _choose_job(records, launch_home.load_jobs(settings), words)
+    jobs = launch_home.load_jobs(settings)
+    job = _choose_job(records, jobs, words)
     if job is not None and job.phase.is_terminal:
-        return _describe_end(job)
-    job_id = None if job is None else job.id
-    files = {} if job_id else launch_record.digest_inputs(words, home)
-    if job_id:
-        launch_home.hold_job(settings, job_id)
-    launch_home.save_home(settings)
+        return _describe_end(job, launch_home.load_state(settings, job.id).continuation, home)
+    if job is not None and launch_home.load_state(settings, job.id).job.desired_paused:
+        return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(home))
+    wanted = _build_record(records, job, words, home)
+    head = Head(node, settings, None if job is None else job.id, load_progress(home))
+    _begin_allocation(head, wanted)
     news.ray_address = settings.ray_address
     with node.supervising(settings, *ONE_MACHINE), Client(settings.url, read_token(home, "operator")) as client:
         try:
-            if _wait_for_nodes(node, client):
-                job_id = _start_job(node, settings, client, job_id, Record("", list(words), files))
+            if _wait_for_nodes(head, client):
+                _start_jobs(head, client, wanted)
         finally:
+            _require_own_home(head)
             node.stop_gracefully()
-    if job_id is None and node.stop.is_due:
-        return UNFINISHED, f"{node.stop.cause}; stopped before the submission"
-    if job_id is None:
-        return REFUSED, "no job was submitted"
-    launch_home.save_home(settings)
-    return _describe_end(launch_home.load_jobs(settings)[job_id])
+    return _end_allocation(head)
 
 
 def _choose_job(records: Sequence[Record], jobs: dict[str, JobFiles], words: Sequence[str]) -> JobFiles | None:
     """Return the job to continue, or None to submit the command. Raises ValueError if the command has changed."""
     # SIGKILL may have come between a record and the first copy of its job.
     record = next((each for each in reversed(records) if each.job in jobs), None)
-    if record is None:
+    job = next(iter(_list_unfinished(jobs)), None if record is None else jobs[record.job])
+    if job is None:
         if not words:
             raise ValueError(Reason.of("launch_command_missing"))
         return None
-    job = jobs[record.job]
-    if not words:
+    if record is None or not words:
         return job
-    is_successor = job.phase.is_terminal and words[0] in launch_record.SUCCESSORS and words != record.words
-    if is_successor or _has_ended_without_progress(job):
+    is_changed = words != record.words
+    is_successor = is_changed and words[0] in launch_record.SUCCESSORS
+    if is_successor and job.id != record.job:  # it has been submitted on a login node
+        return job
+    is_replaced = (is_successor and job.phase.is_terminal) or (is_changed and job.phase is Phase.CANCELLED)
+    if is_replaced or _has_ended_without_progress(job):
         return None
     launch_record.require_unchanged(record, words)
     return job
+
+
+def _list_unfinished(jobs: dict[str, JobFiles]) -> list[JobFiles]:
+    """Return the jobs that have not ended, oldest first. Commands such as `clone` and `verify` add them."""
+    return [job for job in reversed(jobs.values()) if not job.phase.is_terminal]
+
+
+def _build_record(records: Sequence[Record], job: JobFiles | None, words: Sequence[str], home: Path) -> Record | None:
+    """Return the record that this allocation's job still needs, if any."""
+    if job is None:
+        return Record("", list(words), launch_record.digest_inputs(words, home))
+    if any(each.job == job.id for each in records):
+        return None
+    is_same_command = bool(records) and list(words) in ([], records[-1].words)
+    return replace(records[-1], job=job.id) if is_same_command else Record(job.id, list(words), {})
+
+
+def _begin_allocation(head: Head, wanted: Record | None) -> None:
+    """Count the allocation as idle until it shows progress, and keep jobs from starting on the first node alone."""
+    settings = head.settings
+    launch_home.save_home(settings)
+    if wanted is not None and wanted.job:
+        launch_record.add_record(settings.home, wanted)
+    _observe_progress(head)
+    head.progress = replace(head.progress, idle_allocations=head.progress.idle_allocations + 1, is_released=False)
+    save_progress(settings.home, head.progress)
+    states = [launch_home.load_state(settings, job.id) for job in _list_unfinished(launch_home.load_jobs(settings))]
+    head.held = [state.job.id for state in states if not state.job.desired_paused]
+    launch_home.set_paused(settings, head.held, is_paused=True)
+
+
+def _observe_progress(head: Head) -> Continuation:
+    continuation = NOT_SUBMITTED if head.job is None else launch_home.load_state(head.settings, head.job).continuation
+    head.progress = update_progress(head.progress, head.job or "", continuation)
+    return continuation
+
+
+def _release_jobs(head: Head) -> None:
+    launch_home.set_paused(head.settings, head.held, is_paused=False)
+    head.held = ()
+
+
+def _require_own_home(head: Head) -> None:
+    """Kill the service, so that it saves nothing, and raise StorageMismatch if the home has been taken over."""
+    try:
+        with suppress(OSError, StorageError):  # an outage proves nothing, and the job reports it
+            launch_home.require_own_home(head.settings)
+    except StorageMismatch:
+        launch_home.kill_service(head.settings, head.node.supervisor)
+        raise
+
+
+def _end_allocation(head: Head) -> tuple[int, str]:
+    """Save the state once the service has stopped. Return the exit code and a line about the job."""
+    settings = head.settings
+    _release_jobs(head)
+    _print_last_lines(head)
+    code, text = _choose_outcome(head, _observe_progress(head))
+    # Whoever runs the command after a refusal has had a reason to.
+    idle = head.progress.idle_allocations if code == UNFINISHED else 0
+    try:
+        launch_home.save_home(settings)
+        save_progress(settings.home, replace(head.progress, idle_allocations=idle, is_released=True))
+    except (OSError, StorageError) as error:  # the next allocation finds the checkpoints, as after SIGKILL
+        err.print(f"warning: cannot copy the databases to {settings.home}: {error}")
+    return code, text
+
+
+def _print_last_lines(head: Head) -> None:
+    """Print what a script has written while it saved and stopped."""
+    if head.job is None or head.feed is None:
+        return
+    after = head.feed.last_line
+    while rows := launch_home.load_lines(head.settings, head.job, after):
+        after = rows[-1]["id"]
+        out.print("\n".join(sanitize(row["text"]) for row in rows), highlight=False)
+
+
+def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
+    """Return UNFINISHED only if another allocation can be expected to get further."""
+    stop = head.node.stop
+    why = explain_futility(head.progress.idle_allocations, continuation, is_time_limit=not stop.is_signalled)
+    if head.job is None:
+        if not stop.is_due:
+            return REFUSED, "no job was submitted"
+        text = f"{stop.cause}; stopped before the submission"
+        return (REFUSED, f"{text}; {why}") if why else (UNFINISHED, text)
+    job = launch_home.load_jobs(head.settings)[head.job]
+    if job.phase.is_terminal:
+        return _describe_end(job, continuation, head.settings.home)
+    row = launch_home.load_state(head.settings, job.id).job
+    if row.desired_paused:
+        return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(head.settings.home))
+    if head.obstacle:
+        return REFUSED, head.obstacle
+    is_unobservable = row.spec.resume == "script" and not row.step  # its user has said that it resumes itself
+    if not why or is_unobservable:
+        return UNFINISHED, f"job {job.label} needs another allocation; {continuation.describe()}"
+    text = Reason.of("launch_no_progress", job=job.id, why=why, continuation=continuation.describe())
+    return REFUSED, f"{text}\nlast state: {head.last_reason}" if head.last_reason else text
 
 
 def _has_ended_without_progress(job: JobFiles) -> bool:
     return job.phase.is_terminal and job.phase is not Phase.SUCCEEDED and not job.checkpoints
 
 
-def _describe_end(job: JobFiles) -> tuple[int, str]:
+def _describe_end(job: JobFiles, continuation: Continuation, home: Path) -> tuple[int, str]:
     if job.phase is Phase.SUCCEEDED:
         return 0, f"job {job.label} has succeeded"
+    where = f"with MUSTER_HOME={home}, and then launch again"
     if _has_ended_without_progress(job):
-        return JOB_FAILED, f"job {job.label} has ended as {job.phase.value}; the next command starts a new job"
-    if job.phase.is_terminal:
-        remedy = f"the command `clone {job.id} --resume` continues from its checkpoint"
-        return JOB_FAILED, f"job {job.label} has ended as {job.phase.value}; {remedy}"
-    step = max(job.checkpoints.values(), default=0)
-    return UNFINISHED, f"job {job.label} is unfinished; the same command continues it from step {step}"
+        remedy = "the next command starts a new job"
+    elif continuation.clone_step is None:
+        remedy = f"to start it again, run `muster clone {job.id}` {where}"
+    else:
+        remedy = f"to continue from step {continuation.clone_step}, run `muster clone {job.id} --resume` {where}"
+    return JOB_FAILED, f"job {job.label} has ended as {job.phase.value}; {remedy}"
 
 
-def _wait_for_nodes(node: Node, client: Client) -> bool:
+def _wait_for_nodes(head: Head, client: Client) -> bool:
     """Wait for the service, and for a limited time for the other nodes. Return False if the head must stop."""
+    node = head.node
     deadline = time.monotonic() + JOIN_SECONDS
     began = utc_now()  # the database still lists the previous allocation's nodes
     while not node.stop.is_due:
+        _require_own_home(head)
         node.check_supervisor(is_starting=True)
         count = 0
         with suppress(NotReachable):  # the API is starting
@@ -139,41 +269,53 @@ def _wait_for_nodes(node: Node, client: Client) -> bool:
             return True
         if is_late:
             raise NotReachable(f"not ready after {JOIN_SECONDS:g} s\nlogs: {node.log.parent}")
+        head.last_reason = f"{count} of {node.allocation.nodes} nodes had joined"
         time.sleep(POLL_SECONDS / 4)
     return False
 
 
-def _start_job(node: Node, settings: Settings, client: Client, job: str | None, wanted: Record) -> str | None:
-    """Submit or resume the job, and follow it. Return its id, or None if the submission failed."""
-    is_new = job is None
-    if job is None:
-        if (job := launch_record.submit_command(wanted.words, settings)) is None:
-            return None
-        launch_record.add_record(settings.home, Record(job, wanted.words, wanted.files))
+def _start_jobs(head: Head, client: Client, wanted: Record | None) -> None:
+    """Submit or resume the job, and follow it, and then any other that is unfinished."""
+    settings = head.settings
+    is_new = head.job is None
+    if head.job is None and wanted is not None:
+        head.job = launch_record.submit_command(wanted.words, settings)
+        if head.job is None:
+            return
+        _require_own_home(head)
+        launch_record.add_record(settings.home, replace(wanted, job=head.job))
         launch_home.save_home(settings)
-    out.print(f"{'submitted' if is_new else 'continuing'} job {job}")
-    ranks = client.job(job)["spec"]["ranks"]
-    if (most := ranks.get("max") or ranks["initial"]) < node.allocation.nodes:
-        err.print(f"warning: the job has at most {most} rank(s), so some nodes stay idle; see --ranks or ranks.max")
-    _follow_job(node, settings, client, job, is_new=is_new)
-    return job
+        _observe_progress(head)
+    while (job := head.job) is not None:
+        out.print(f"{'submitted' if is_new else 'continuing'} job {job}")
+        feed = JobFeed(client, job, shows_steps=True)
+        if not is_new:
+            feed.skip_history()
+        _release_jobs(head)
+        spec = client.job(job)["spec"]
+        head.feed = feed if spec.get("script") else None
+        if (most := spec["ranks"].get("max") or spec["ranks"]["initial"]) < head.node.allocation.nodes:
+            err.print(f"warning: the job has at most {most} rank(s), so some nodes stay idle; see --ranks or ranks.max")
+        has_ended = _follow_job(head, client, job, feed)
+        others = _list_unfinished(launch_home.load_jobs(settings))
+        if not (has_ended and others):
+            return
+        head.job = others[0].id
+        is_new = False
 
 
-def _follow_job(node: Node, settings: Settings, client: Client, job: str, *, is_new: bool) -> None:
-    """Print the job's progress until it ends, cannot get capacity, or must stop."""
-    feed = JobFeed(client, job, shows_steps=True)
-    copier = DatabaseCopier(settings)
-    needs_resume = not is_new
-    capacity_deadline = time.monotonic() + CAPACITY_SECONDS
+def _follow_job(head: Head, client: Client, job: str, feed: JobFeed) -> bool:
+    """Print the job's progress until it ends, has waited too long, or must stop. Return whether it has ended."""
+    node = head.node
+    copier = DatabaseCopier(head.settings)
+    active_at = time.monotonic()
     responded_at = time.monotonic()
     while not node.stop.is_due:
+        _require_own_home(head)
         node.check_supervisor()
         try:
-            if needs_resume:
-                _resume_job(client, feed, job)
-                needs_resume = False
             status = client.job(job)
-            for text in (*(feed.output() if status["spec"].get("script") else ()), *feed.news(status)):
+            for text in (*(feed.output() if head.feed else ()), *feed.news(status)):
                 out.print(text, highlight=False)
             copier.copy_if_due((status["phase"], status["generation"], client.rows(job, "checkpoints")))
         except (NotReachable, MusterError) as error:
@@ -181,28 +323,36 @@ def _follow_job(node: Node, settings: Settings, client: Client, job: str, *, is_
                 raise
         else:
             responded_at = time.monotonic()
+            head.last_reason = sanitize(status["reason"])
             if status["phase"] in TERMINAL_PHASES:
                 out.print(end_text(status))
-                return
-            if not _needs_capacity(status):
-                capacity_deadline = time.monotonic() + CAPACITY_SECONDS
-            elif time.monotonic() > capacity_deadline:
-                raise ValueError(Reason.of("launch_no_capacity", job=job, why=status["reason"]))
+                return True
+            patience = _note_obstacle(head, status, waited=responded_at - active_at)
+            if patience is None:
+                active_at = responded_at
+            elif responded_at - active_at > patience:
+                return False
         time.sleep(POLL_SECONDS)
     out.print(f"{node.stop.cause}; saving a checkpoint")
+    return False
 
 
-def _resume_job(client: Client, feed: JobFeed, job: str) -> None:
-    feed.skip_history()
-    try:
-        client.wish(job, "resume")
-    except MusterError as error:
-        if error.code != "job_ending":
-            raise
-
-
-def _needs_capacity(status: Job) -> bool:
-    return status["phase"] == "WAITING" and (status["reason_parts"] or {}).get("kind") == "needs"
+def _note_obstacle(head: Head, status: Job, waited: float) -> float | None:
+    """Record what the job waits for. Return for how many seconds it may, or None if the wait ends by itself."""
+    head.obstacle = NOTHING
+    if status["phase"] != "WAITING":
+        return None
+    if status["desired_paused"]:
+        return USER_SECONDS
+    job = status["id"]
+    if launch_home.load_state(head.settings, job).job.lacks_files:
+        head.obstacle = Reason.of("launch_files_missing", job=job, why=status["reason"], folder=str(head.settings.home))
+        return USER_SECONDS
+    if (status["reason_parts"] or {}).get("kind") != "needs":
+        return None
+    if waited > CAPACITY_SECONDS:  # before that, a node may only be late
+        head.obstacle = Reason.of("launch_no_capacity", job=job, why=status["reason"])
+    return CAPACITY_SECONDS
 
 
 class DatabaseCopier:
@@ -214,7 +364,7 @@ class DatabaseCopier:
         self._not_before = 0.0
 
     def copy_if_due(self, version: object) -> None:
-        """Copy if `version` has changed or the copy is old. Raises Unsupported if the home directory is lost."""
+        """Copy if `version` has changed or the copy is old. Raises StorageMismatch after a takeover."""
         began = time.monotonic()
         if began < self._not_before + (COPY_SECONDS if version == self._version else 0):
             return

@@ -16,7 +16,7 @@ from service.install.crash_logs import describe_crash_loop, read_last_error
 from service.settings import Settings
 
 UNFINISHED = 75
-"""The exit code if the job needs another allocation. It is EX_TEMPFAIL of sysexits.h."""
+"""The exit code if another allocation will get further. It is EX_TEMPFAIL of sysexits.h."""
 POLL_SECONDS = 0.2
 STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
 """Batch scripts for Lightning and submitit ask Slurm for the last two ahead of the time limit."""

@@ -74,7 +74,7 @@ def test_redirected_output_has_a_line_for_new_steps(
 def test_controller_outage_is_reported_once() -> None:
     waits = JOB | {"phase": "WAITING", "reason": "submitted"}
     text = shown(Watched(waits | {"as_of": ago(1)}, waits | {"as_of": ago(20)}, waits | {"as_of": ago(25)}, JOB))
-    assert text.count("no controller update since then; see `muster up`") == 1
+    assert text.count("no controller update since then; see `muster doctor`") == 1
 
 
 def test_waiting_reason_names_the_capacity_holders() -> None:

@@ -1,8 +1,9 @@
-"""`muster launch` without Ray: platforms, the rendezvous, changed commands, ended jobs and login nodes."""
+"""`muster launch` without Ray: platforms, the rendezvous, changed commands, ended jobs and takeovers."""
 
 import json
 import os
 import signal
+import socket
 import sqlite3
 import subprocess
 import time
@@ -10,7 +11,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from threading import Timer
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from typer.testing import CliRunner
@@ -23,7 +24,7 @@ from service import presence
 from service.clock import utc_now
 from service.control.state.job import Phase
 from service.errors import StorageMismatch, Unsupported
-from service.install import launch_home, lifetime, rendezvous
+from service.install import allocation, launch_home, lifetime, rendezvous
 from service.install.allocation import Allocation, choose_stop_time, count_allocated_cpus, detect_allocation
 from service.install.local_folder import creating_local_folder
 from service.settings import MAX_RAY_PATH_BYTES, Settings
@@ -83,6 +84,60 @@ def test_a_node_finds_its_place(text, wanted, monkeypatch):
 def test_an_unusable_allocation_is_refused_by_name(text, code, name):
     with pytest.raises(Unsupported, match=pattern(code, name=name)):
         detect(text)
+
+
+def test_only_the_process_of_the_first_npu_runs_a_modelarts_node(tmp_path):
+    per_device = {"MA_NUM_HOSTS": "1", "RANK_SIZE": "8", "RANK_ID": "3", "ASCEND_DEVICE_ID": "3"}
+    command = ["launch", "--home", str(tmp_path / "run"), "--", *COMMAND]
+    assert CliRunner().invoke(app, command, env=per_device).exit_code == 0
+    assert not (tmp_path / "run").exists()
+    for change in ({"ASCEND_DEVICE_ID": "0", "RANK_ID": "8"}, {"MA_NUM_HOSTS": ""}, {"RANK_ID": ""}):
+        assert not allocation.is_surplus_process(per_device | change), change
+
+
+@pytest.fixture
+def network(tmp_path, monkeypatch):
+    """Return a function that sets this host's addresses by interface. Its name, `own`, resolves to loopback."""
+
+    def configure(default="", **addresses):
+        entries = {name: [Mock(family=socket.AF_INET, address=address)] for name, address in addresses.items()}
+        monkeypatch.setattr("psutil.net_if_addrs", lambda: entries)
+        monkeypatch.setattr("psutil.net_if_stats", lambda: {name: Mock(isup=name != "down") for name in addresses})
+        routes = [f"{name} 0000090A 0 1 0 0 0 00FFFFFF" for name in addresses]
+        routes += [f"{default} 00000000 0100090A 3 0 0 0 00000000"] * bool(default)
+        (tmp_path / "route").write_text("\n".join(["Iface Destination", *routes]))
+
+    resolve = socket.getaddrinfo
+    names = {"own": "127.0.1.1", "localhost": "127.0.0.1"}
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda name, *rest, **more: resolve(names.get(name, name), *rest, **more)
+    )
+    monkeypatch.setattr(allocation, "ROUTES", tmp_path / "route")
+    return configure
+
+
+def test_a_head_whose_name_resolves_to_loopback_announces_a_real_address(network):
+    network(lo="127.0.0.1", eth0="10.9.0.1", down="10.8.0.1")
+    names = "own", "localhost", "127.0.0.1"
+    assert [*map(allocation.find_head_address, names)] == ["10.9.0.1", "localhost", "127.0.0.1"]
+    network(docker0="172.17.0.1", eth0="10.9.0.1", default="eth0")
+    assert allocation.find_head_address("own") == "10.9.0.1"
+    network(docker0="172.17.0.1", eth0="10.9.0.1")
+    with pytest.raises(Unsupported, match=pattern("launch_loopback_name", addresses="172.17.0.1, 10.9.0.1")):
+        allocation.find_head_address("own")
+
+
+def test_a_worker_stays_on_a_full_disk_while_the_ray_head_answers(tmp_path):
+    watcher = rendezvous.HeadWatcher(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as ray, rendezvous.announcing(tmp_path) as news:
+        news.ray_address = f"127.0.0.1:{ray.getsockname()[1]}"
+        eventually(lambda: watcher.refresh().ray_address)
+        for is_listening in (True, False):
+            later = time.monotonic() + 1000 * (2 - is_listening)
+            with patch.object(Path, "glob", return_value=[]), patch("time.monotonic", return_value=later):
+                watcher.refresh()
+                assert (watcher.silence < launch.HEAD_SILENCE_SECONDS) == is_listening
+            ray.close()
 
 
 def test_a_node_offers_only_the_cores_that_it_was_granted(monkeypatch):
@@ -209,15 +264,6 @@ def test_only_a_successor_replaces_a_failed_job_that_has_a_checkpoint():
 
 
 @pytest.mark.slow
-def test_a_login_node_reads_the_saved_state_and_changes_nothing(home):
-    [job] = json.loads(CliRunner().invoke(app, ["jobs", "--json"]).stdout)
-    assert (job["id"], job["phase"]) == ("first", "SUCCEEDED")
-    assert has_code(CliRunner().invoke(app, ["edit", "first", "--note", "x"]).output, "launch_read_only")
-    for command in ("up", "serve api", "storage reconcile", "restore ."):
-        assert has_code(CliRunner().invoke(app, command.split()).output, "launch_home_only"), command
-
-
-@pytest.mark.slow
 def test_a_first_command_is_checked_before_the_service_starts(home):
     Settings(home=home.with_name("service")).save()
     for folder, command, code in (
@@ -243,12 +289,27 @@ def test_a_head_that_wakes_after_a_later_allocation_saves_nothing(home):
             launch_home.save_home(settings)
 
 
+@pytest.mark.slow
+def test_a_head_that_was_suspended_during_its_copy_cannot_finish_it(home):
+    copy = launch_home.save_databases
+    saved = launch_home.read_version(home)
+
+    def copy_after_takeover(*folders):
+        assert run_launch()[0] == 0
+        copy(*folders)
+
+    with creating_local_folder() as local:
+        settings, _ = launch_home.open_home(Settings(home=home, local=local, is_launched=True), Allocation())
+        with patch.object(launch_home, "save_databases", copy_after_takeover), pytest.raises(FileNotFoundError):
+            launch_home.save_home(settings)
+    assert launch_home.read_version(home) == saved
+
+
 def test_a_head_that_was_replaced_on_its_own_host_saves_nothing(tmp_path):
     file = tmp_path / presence.FILE
     fields = {"host": "same", "pid_namespace": presence.identify_pid_namespace(), "command": "launch", "pid": 1}
     file.write_text(json.dumps(fields))
-    renewing = patch("time.sleep", lambda _: os.utime(file, (0, time.time() + 1)))
-    with renewing, pytest.raises(Unsupported, match=pattern("launch_home_in_use", name="same")):
+    with pytest.raises(StorageMismatch, match=pattern("launch_home_lost")):
         launch_home.save_home(Settings(home=tmp_path))
 
 

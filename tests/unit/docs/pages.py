@@ -53,7 +53,7 @@ Commands use the installation in `MUSTER_HOME` (default: `~/.muster`). For a rem
 | 2 | Invalid usage. |
 | 3 | The request was rejected. |
 | 4 | The service is unreachable. |
-| 75 | `muster launch` stopped before its job ended. |
+| 75 | `muster launch` stopped before its job ended, and another allocation will get further. |
 """
 ALIASES_HEAD = """
 ## Earlier names

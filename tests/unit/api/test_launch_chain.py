@@ -1,0 +1,250 @@
+"""Chains of allocations of `muster launch`, and commands between them. The real controller runs on a fake cluster."""
+
+import json
+import re
+import subprocess
+from contextlib import nullcontext
+from dataclasses import replace
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from typer.testing import CliRunner
+
+from api.cli.__main__ import app
+from api.cli.full import launch_head
+from api.cli.full.launch_node import Node, StopRequest
+from service import presence
+from service.clock import utc_now
+from service.control.state.continuation import Continuation, Source
+from service.errors import StorageMismatch
+from service.install import launch_home
+from service.install.allocation import Allocation
+from service.install.launch_progress import Progress, explain_futility, update_progress
+from service.install.local_folder import creating_local_folder
+from service.settings import Settings
+from service.store.engine import disposing, open_engine
+from service.store.queries import Queries
+from service.store.requests import RequestStore
+from tests.builders import spec
+from tests.control_plane.run import Run
+from tests.control_plane.test_restored_jobs import advance_until, stop
+from tests.messages import has_code
+from tests.service_fixture import TINY
+from workers.common.jobfolder import bundle
+from workers.common.jobfolder.packing import pack
+from workers.common.messages.reason import kind_of
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, key, read_lineage, select_valid_checkpoints
+
+SIGNAL = False
+LIMIT = True
+
+
+def saved(step):
+    return Continuation(Source.CHECKPOINT if step else Source.BEGINNING, step, step + 3, keeps_progress=step > 0)
+
+
+def rerun(reached, keeps_progress):
+    source, step = (Source.SCRIPT, None) if keeps_progress else (Source.BEGINNING, 0)
+    return Continuation(source, step, reached, keeps_progress, is_script=True, is_rerun=True)
+
+
+CHAINS = {
+    "one early preemption": ([(SIGNAL, saved(0)), (LIMIT, saved(9)), (SIGNAL, saved(9)), (LIMIT, saved(20))], ""),
+    "one lost allocation": ([(LIMIT, saved(9)), (LIMIT, saved(9)), (LIMIT, saved(20))], ""),
+    "a long startup": ([(LIMIT, saved(0))], "launch_futile_idle"),
+    "a long startup without a known limit": ([(SIGNAL, saved(0))] * 3, "launch_futile_idle"),
+    "a later crash loop": ([(LIMIT, saved(9))] * 3, "launch_futile_idle"),
+    "a rerun": ([(LIMIT, rerun(251, None)), (SIGNAL, rerun(298, False))], "launch_futile_rerun"),
+    "a script that resumes itself": ([(LIMIT, rerun(300, None)), *((LIMIT, rerun(n, True)) for n in (500, 510))], ""),
+    "its preemption before it saves": (
+        [(SIGNAL, rerun(20, None)), (LIMIT, rerun(300, False)), (LIMIT, rerun(500, True))],
+        "",
+    ),
+    "a script that saves too rarely": ([(LIMIT, rerun(300, True))] * 3, "launch_futile_idle"),
+    "a script without steps": ([(LIMIT, rerun(0, None))] * 2, "launch_futile_no_steps"),
+}
+
+
+@pytest.mark.parametrize("name", CHAINS)
+def test_only_allocations_without_progress_end_a_chain(name):
+    allocations, last = CHAINS[name]
+    progress = Progress("job")
+    verdicts = []
+    for is_time_limit, continuation in allocations:
+        progress = replace(progress, idle_allocations=progress.idle_allocations + 1)
+        progress = update_progress(progress, "job", continuation)
+        verdicts.append(kind_of(explain_futility(progress.idle_allocations, continuation, is_time_limit=is_time_limit)))
+    assert [verdict or "" for verdict in verdicts] == [""] * (len(allocations) - 1) + [last]
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """The home directory of the job `mine`, which has not started."""
+    home = tmp_path / "run"
+    monkeypatch.setenv("MUSTER_HOME", str(home))
+    monkeypatch.setattr(presence, "RENEWAL_SECONDS", 0.01)
+    monkeypatch.setattr(Node, "supervising", lambda *_: nullcontext())
+    with creating_local_folder() as local:
+        settings, _ = launch_home.open_home(Settings(home=home, local=local, is_launched=True), Allocation())
+        digest, data = pack(TINY)
+        FolderStorage(settings.storage).put(bundle.key(digest), data)
+        with disposing(open_engine(settings.database_url)) as engine:
+            requests = RequestStore(engine)
+            requests.submit("mine", spec(ranks={"initial": 1, "max": 1}, steps=1_000_000, bundle=digest), utc_now())
+            requests.add_bundle(digest, len(data), utc_now())
+        launch_home.save_home(settings)
+    (home / "rendezvous").mkdir()
+    return home
+
+
+def muster(*words):
+    done = CliRunner().invoke(app, list(words))
+    return done.exit_code, done.output
+
+
+def allocate(home, act):
+    """Run an allocation in which `act` drives the controller, until a signal. Return the exit code and the output."""
+
+    def run_service(head, _):
+        local = head.settings.local
+        (local / "storage").symlink_to(home / "storage")
+        run = Run(local, Random(1), now=utc_now(), jobs=[head.job])
+        run.check = lambda: run.phases.update(mine=Queries(run.engine, run.engine).load(head.job).phase)
+        run.advance()
+        launch_head._release_jobs(head)
+        try:
+            act(run, head)
+            launch_head._note_obstacle(head, Queries(run.engine, run.engine).job(head.job), waited=0)
+            run.controller.reconciler.drain_all_nodes()
+            advance_until(run, "WAITING")
+        finally:
+            stop(run)
+        head.node.stop.is_signalled = True
+        return False
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(launch_head, "_wait_for_nodes", run_service)
+        return muster("launch", "--home", str(home))
+
+
+def train(run, _):
+    advance_until(run, "RUNNING")
+    run.advance(3)
+
+
+def idle(*_):
+    pass
+
+
+def list_checkpoints(home, job="mine"):
+    entries = select_valid_checkpoints(read_lineage(FolderStorage(home / "storage"), job))
+    return [entry for entry in entries if isinstance(entry, Checkpoint)]
+
+
+def run_named_command(text, name):
+    [command] = re.findall(rf"`muster ({name}[^`]*)`", text)[-1:]
+    code, output = muster(*command.split())
+    assert code == 0, output
+    return output
+
+
+@pytest.mark.slow
+def test_a_chain_names_its_step_and_ends_after_three_idle_allocations(home):
+    code, text = allocate(home, train)
+    step = str(list_checkpoints(home)[-1].step)
+    assert (code, has_code(text, "continues_from_checkpoint", step=step)) == (75, True), text
+    assert [allocate(home, idle)[0] for _ in range(4)] == [75, 75, 3, 75]
+    assert allocate(home, train)[0] == 75
+    generations = [entry.generation for entry in list_checkpoints(home)]
+    assert generations[-1] - generations[0] < launch_home.FENCED_GENERATIONS, "an orderly end needs no fence"
+
+
+@pytest.mark.slow
+def test_a_lost_checkpoint_ends_the_chain_and_its_remedy_works_on_a_login_node(home):
+    assert [allocate(home, train)[0] for _ in range(2)] == [75, 75]
+    *_, earlier, newest = list_checkpoints(home)
+    (home / "storage" / key("mine", newest.number)).unlink()
+    code, text = allocate(home, lambda run, _: run.advance(3))
+    assert (code, has_code(text, "launch_files_missing")) == (3, True), text
+    run_named_command(text, "storage reconcile")
+    assert has_code(allocate(home, idle)[1], "continues_from_checkpoint", step=str(earlier.step))
+    assert allocate(home, train)[0] == 75
+
+
+@pytest.mark.slow
+def test_a_paused_job_gets_no_allocation_until_a_login_node_resumes_it(home):
+    def pause(run, head):
+        train(run, head)
+        RequestStore(run.engine).pause("mine", True, run.now)
+
+    assert allocate(home, pause)[0] == 3
+    code, text = allocate(home, Mock(side_effect=AssertionError))
+    assert (code, has_code(text, "launch_job_paused")) == (3, True), text
+    run_named_command(text, "resume")
+    assert allocate(home, train)[0] == 75
+
+
+@pytest.mark.slow
+def test_a_login_node_cancels_clones_and_deletes_a_job_after_its_allocation_was_killed(home):
+    def train_until_killed(run, head):
+        train(run, head)
+        launch_home.save_home(head.settings)
+        raise ValueError("killed")
+
+    allocate(home, train)
+    assert "killed" in allocate(home, train_until_killed)[1]
+    assert muster("cancel", "mine")[0] == 0
+    [job] = json.loads(CliRunner().invoke(app, ["jobs", "--json"]).stdout)
+    assert job["phase"] == "CANCELLED"
+    assert "`muster clone mine --resume`" in allocate(home, idle)[1]
+    assert muster("clone", "mine")[0] == 0  # the fake cluster's checkpoints have no state to resume from
+    assert muster("delete", "mine", "--yes")[0] == 0
+    assert not (home / "storage/jobs/mine").exists()
+    code, text = allocate(home, train)
+    clone = re.search(r"job (\w+) .* needs another allocation", text)[1]
+    assert (code, clone != "mine", bool(list_checkpoints(home, clone))) == (75, True, True)
+    assert "muster up" not in muster("status", clone)[1]
+
+
+@pytest.mark.slow
+def test_a_login_node_changes_nothing_during_an_allocation(home):
+    fields = {"host": "first", "pid_namespace": "other", "command": presence.LAUNCH}
+    (home / presence.FILE).write_text(json.dumps(fields))
+    version = launch_home.read_version(home)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(presence, "find_live_host", presence.read_other_host)
+        for command in ("cancel mine", "storage reconcile --forget-missing"):
+            assert has_code(muster(*command.split())[1], "launch_read_only", name="first"), command
+    assert launch_home.read_version(home) == version
+
+
+@pytest.mark.slow
+def test_a_suspended_allocation_neither_rewinds_nor_fences_its_successor(home):
+    def train_and_wake_late(run, head):
+        train(run, head)
+        launch_home.save_home(head.settings)
+        assert allocate(home, lambda later, _: [train(later, _) for _ in range(4)])[0] == 75
+        kept = list_checkpoints(home)
+        for is_paused in (True, False) * 2:  # it saves, and starts further generations
+            RequestStore(run.engine).pause("mine", is_paused, run.now)
+            run.advance(10)
+        results.extend([kept, list_checkpoints(home)])
+        launch_head._require_own_home(head)
+
+    results = []
+    allocate(home, idle)
+    code, text = allocate(home, train_and_wake_late)
+    assert (code, has_code(text, "launch_home_lost")) == (3, True), text
+    assert results[0][-1] == results[1][-1]
+
+
+@pytest.mark.slow
+def test_a_head_that_has_lost_its_home_kills_its_service(home):
+    with launch_home.loading_home(home) as settings, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as supervisor:
+        node = Node(settings, Allocation(), home, StopRequest(None), supervisor)
+        assert muster("edit", "mine", "--note", "x")[0] == 0
+        with pytest.raises(StorageMismatch):
+            launch_head._require_own_home(launch_head.Head(node, settings, "mine", Progress()))
+        assert supervisor.poll() == -9
