@@ -56,7 +56,9 @@ def describe_batches(data: Any, lengths: Sequence[int]) -> dict[str, Any]:
     if len(lengths) == 1:
         return batches
     ends = [sample[1].max() for sample in data.train]
-    return batches | {"collate": partial(trim_padding, lengths), "largest_sample": ends.index(max(ends))}
+    batches["collate"] = partial(trim_padding, lengths)
+    has_one_length = not any(min(ends) < each <= max(ends) for each in lengths)  # which needs less memory
+    return batches if has_one_length else batches | {"largest_sample": ends.index(max(ends))}
 
 
 def count_tokens(ids: Any, positions: Any, labels: Any) -> int:
