@@ -21,6 +21,7 @@ from workers.common.messages.reason import kinds_in
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE
 from workers.kernels.library import list_targets
 from workers.recipes.finetune import FOLDER as RECIPE
+from workers.tools.tiny_model import CONFIG, write_tiled_model
 
 pytestmark = pytest.mark.mindspore
 TOLERANCE = 1e-3
@@ -194,6 +195,19 @@ def test_the_memory_estimate_sees_the_activations_and_limits_joint_passes(tmp_pa
     gate_up_and_product = 4 * 99 * 3 * WIDE["intermediate_size"]
     assert gate_up_and_product < found["saved"]["layers.1"] < 2 * gate_up_and_product
     assert found["tokens"] == [99, 198, 396, 792, 1024]
+
+
+def test_the_memory_estimate_counts_mixed_lengths(tmp_path):
+    """A record of 560 tokens has its MLP in the pool, and one of 500 on the heap. RSS grows by 2.35 MB per layer."""
+    model = write_tiled_model(tmp_path / "model", CONFIG | {"hidden_size": 256, "intermediate_size": 512})
+
+    def measure_layer(*lengths):
+        (data := tmp_path / f"{lengths}.jsonl").write_text("".join(f'{{"input_ids": {[7] * n}}}\n' for n in lengths))
+        params = {"model": str(model), "data": str(data), "kernels": 1, "lora": 8, "validation": 0}
+        found = run_module("tests.numerics.kernel_memory", json.dumps({"params": params}), folder=tmp_path)
+        return json.loads(found.splitlines()[-1])["saved"]["layers.1"]
+
+    assert measure_layer(560, 500) - measure_layer(560, 555) == pytest.approx(2.35e6, rel=0.1)
 
 
 @pytest.mark.sample(1)

@@ -1,0 +1,94 @@
+"""No choice that depends on the ranks or on free memory changes a gradient or a moment.
+
+docs/decisions/numbers.md lists the choices. choice_runs.py reverses those of one rank. Real ranks cover the layouts.
+"""
+
+import json
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from tests.cann.node import create_node
+from tests.cann.worker import Worker, WorkerError
+from tests.numerics import choice_runs
+from tests.numerics.choice_draws import STEPS, find_seed, make_draw, moves_chains, read_sizes, write_job
+from tests.numerics.forked import run_module
+from tests.numerics.recipe_micro_batch import RECIPE, start_runtime
+from tests.numerics.recipe_runs import save_state
+from tests.numerics.runs import train
+from tests.sampling import draw_seeds, session_seed
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
+from workers.kernels.bindings import CHAIN
+
+pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
+
+
+def call_on_cpu(folder, function, *arguments):
+    output = run_module(choice_runs.__name__, function, json.dumps([*arguments, str(folder)]), folder=folder)
+    return json.loads(output.splitlines()[-1])
+
+
+def train_on_ranks(spec, ranks, folder):
+    """Return the bytes of each step's weights and moments, and its loss and gradient norm."""
+    run = train(RECIPE, ranks, folder, **spec, checkpoint={"keep_every": 1})
+    storage = FolderStorage(folder / "storage")
+    found = {(each.step, each.name): each.value for each in run.records if each.name in ("loss", "gradient_norm")}
+    for step in range(1, STEPS + 1):
+        save_state(storage, find(storage, "local", step), folder)
+    for path in folder.glob("*.npz"):
+        with np.load(path) as arrays:
+            found |= {(path.stem, name): array.tobytes() for name, array in arrays.items()}
+    return found
+
+
+def check_draw(seed, folder):
+    draw = make_draw(seed)
+    spec = write_job(draw, folder, lambda: call_on_cpu(folder, "write_models", draw.config))
+    if draw.device == "cpu":
+        changed, joined_lengths = call_on_cpu(folder, "compare_choices", spec)
+    else:
+        node = create_node(folder / "node", draw.ranks, tracing=False)
+        with closing(Worker(node)) as worker:
+            worker.call(start_runtime)
+            changed, joined_lengths = worker.call(choice_runs.compare_choices, spec, folder)
+        spec["environment"] = node.variables
+    assert not changed, draw
+    assert joined_lengths > 1 or not moves_chains(draw), "micro-batches of different lengths still share a pass"
+    one = train_on_ranks(spec, 1, folder / "one")
+    several = train_on_ranks(spec | draw.distributed, draw.ranks, folder / "several")
+    assert one.keys() == several.keys()
+    assert not [key for key, value in one.items() if value != several[key]], draw
+
+
+def select_seeds(start):
+    """Return a draw whose joint passes move the chains of a head norm, another on CPUs, and a small one on NPUs."""
+    kinds = (
+        moves_chains,
+        lambda draw: draw.device == "cpu" and not moves_chains(draw),
+        lambda draw: draw.device == "npu" and draw.ranks == 2 and sum(draw.lengths) < 1000,
+    )
+    return [find_seed(start, each) for each in kinds]
+
+
+@draw_seeds(select_seeds(session_seed()))
+def test_no_choice_changes_a_gradient_or_a_moment(tmp_path, seed):
+    check_draw(seed, tmp_path)
+
+
+@pytest.mark.endurance
+@draw_seeds(range(session_seed(), session_seed() + 200))
+def test_no_choice_changes_many_draws(tmp_path, seed):
+    check_draw(seed, tmp_path)
+
+
+def test_running_out_of_memory_does_not_select_portable_code(npu):
+    assert npu.call(choice_runs.accepts_failing_kernel, "unknown operator") is False
+    with pytest.raises(WorkerError, match="out of memory"):
+        npu.call(choice_runs.accepts_failing_kernel, "out of memory")
+
+
+def test_the_draws_have_the_sizes_in_the_sources():
+    assert {16, 32, 96, 264, CHAIN, 1024} <= set(read_sizes("cpu"))
+    assert {64, 128, 256, 1024} <= set(read_sizes("npu"))
