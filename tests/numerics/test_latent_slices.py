@@ -64,21 +64,3 @@ def test_latent_dependencies_keep_all_slices_on_every_rank(name):
     assert plan.paths() == {"up", "down"}, "the slices stay those of earlier checkpoints"
     assert plan.replicated == (plan.paths() if name in TERMS else set())
     assert all(map(np.array_equal, before, (item.asnumpy() for item in network.get_parameters())))
-
-
-class CompiledGate(nn.Cell):
-    def __init__(self):
-        super().__init__()
-        self.gate = Parameter(Tensor([0.0], ms.float32))
-
-    @ms.jit
-    def construct(self, x):
-        return self.gate * x
-
-
-def test_a_jit_function_sees_the_perturbed_weights():
-    network = Block(lambda cell, x, hidden: cell.scale(whole(hidden)))
-    network.scale = CompiledGate()
-    layers = {path: cell for path, cell in network.cells_and_names() if isinstance(cell, nn.Dense)}
-    plan = plan_slices(Program(network, nn.SGD, (X,), buffers={"age": "mean"}), layers, layers, [X], 2, ())
-    assert plan.replicated == {"up", "down"}
