@@ -43,7 +43,7 @@ from service.controller.observe import Observer
 from service.controller.profiles import Profiles
 from service.controller.provisioner import Provisioner
 from service.controller.records import Records
-from service.controller.resumption import describe_missing_files, list_tried
+from service.controller.resumption import describe_missing_files, find_last_number, list_tried
 from service.controller.retention import Retention
 from service.controller.scheduler import Scheduler
 from service.controller.status import StatusWriter
@@ -55,6 +55,7 @@ from service.store.jobs import Versioned
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Plan
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""
@@ -329,7 +330,7 @@ class Reconciler:
             self._queue.add_now(job)
             self._forget_past_hosts(after.snapshot, seen)
         effects = required_effects(after.snapshot, seen, self._stores.jobs.term)
-        self._send_commands(effects)  # first, because the ranks may be waiting for their plan
+        self._send_commands(job, effects, seen)  # first, because the ranks may be waiting for their plan
         self._status.show_ranks(after.snapshot, seen)
         self._apply(effects, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
@@ -374,10 +375,15 @@ class Reconciler:
         if not keep.issuperset(seen.hosts):
             self._cluster.forget(snapshot.job.id, keep)
 
-    def _send_commands(self, effects: Sequence[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, SendCommand):
-                self._cluster.send_command(HostName(effect.job, effect.number), effect.command)
+    def _send_commands(self, job: str, effects: Sequence[Effect], seen: Seen) -> None:
+        sends = [effect for effect in effects if isinstance(effect, SendCommand)]
+        has_plan = any(isinstance(effect.command, Plan) for effect in sends)
+        last_number = find_last_number(self._stores, job, seen) if has_plan else 0
+        for effect in sends:
+            command = effect.command
+            if isinstance(command, Plan):
+                command = msgspec.structs.replace(command, last_number=last_number)
+            self._cluster.send_command(HostName(job, effect.number), command)
 
     def _apply(self, effects: Sequence[Effect], snapshot: Snapshot, now: datetime) -> None:
         """Apply the effects that are not commands."""

@@ -90,13 +90,18 @@ def _select_awaited(checks: Sequence[tuple[CheckpointRow, FileCheck]], *, is_wai
 
 
 def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
-    """Seal the lineage above all recorded checkpoints, whose numbers stay taken even if their files are lost."""
-    rows = stores.checkpoints.load(job)
-    if not rows:
-        return seal(stores.storage, job, generation, reported, is_rewind=is_rewind)
-    wanted = {row.number for row in rows if not row.is_deleted}
-    give_up(stores.storage, job, rows[-1].number, wanted, {row.number for row in rows} - wanted)
-    return seal(stores.storage, job, generation, reported, is_rewind=is_rewind, after=rows[-1].number)
+    """Seal the lineage above all recorded entries, whose numbers stay taken even if their files are lost."""
+    if last := stores.checkpoints.find_last_number(job):
+        rows = stores.checkpoints.load(job)
+        wanted = {row.number for row in rows if not row.is_deleted}
+        give_up(stores.storage, job, last, wanted, {row.number for row in rows} - wanted)
+    return seal(stores.storage, job, generation, reported, is_rewind=is_rewind, after=last)
+
+
+def find_last_number(stores: Stores, job: str, seen: Seen) -> int:
+    """Return a job's highest known lineage number. A host reports a checkpoint before its row is written."""
+    reported = (report.rank.saved for report in seen.reports(seen.hosts))
+    return max([stores.checkpoints.find_last_number(job), *reported])
 
 
 def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dict[int, bool]:

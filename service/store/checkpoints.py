@@ -32,6 +32,13 @@ class CheckpointStore(Repository):
         with reading(self._engine) as connection:
             return [CheckpointRow(*row) for row in connection.execute(wanted.order_by(saved.number))]
 
+    def find_last_number(self, job: str) -> int:
+        """Return the highest lineage number of a job's recorded checkpoints and seals, or 0."""
+        columns = t.checkpoints.c.number, t.generations.c.seal
+        highest = (sa.select(sa.func.max(each)).where(each.table.c.job == job).scalar_subquery() for each in columns)
+        with reading(self._engine) as connection:
+            return max(number or 0 for number in connection.execute(sa.select(*highest)).one())
+
     def mark(self, job: str, number: int, is_damaged: bool) -> None:
         """Record the result of a verification."""
         saved = t.checkpoints.c

@@ -63,9 +63,10 @@ class SavingWorld(World):
 
         def report(save, number):
             host.outbox.add((Record("checkpoint", save.generation, save.step, "", float(number)),))
-            host.update_report(saved_step=save.step)
+            host.update_report(saved=number, saved_step=save.step)
 
         saver = self.savers.setdefault((plan.job, host.order.work.host), Saver(self.storage, report))
+        saver.reserve_numbers(plan.job, plan.last_number)
         saver.begin(Save(plan.job, host.rank.step, plan.generation, 0, 1, {}), {"w": build_weights(host.rank.step)})
         saver.wait()
 
@@ -87,8 +88,8 @@ class Installation(Databases):
         self.world = SavingWorld(self.storage)
         self.cluster = FakeCluster(self.world)
         stores = Stores.of(engines, new_term(self.engine, "simulated", now), self.storage, "the storage", self.home)
-        stores = replace(stores, tasks=StorageTasks(InlineExecutor()))
-        self.reconciler = Reconciler(stores, self.cluster, lambda: self.now, lambda: "ab" * 32, InlineExecutor())
+        self.stores = replace(stores, tasks=StorageTasks(InlineExecutor()))
+        self.reconciler = Reconciler(self.stores, self.cluster, lambda: self.now, lambda: "ab" * 32, InlineExecutor())
 
     def submit(self, job, keep=3, **changes):
         fields = {"ranks": {"initial": 1, "max": 1}, "steps": 1000, "checkpoint": {"every_steps": 2, "keep": keep}}

@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from service.control.lifecycle.retention import Rule
+from service.controller.resumption import seal_after_rows
 from service.errors import StorageMismatch
 from service.install.reconciliation import compare_files
 from service.install.restore import reconcile
@@ -108,6 +109,32 @@ def test_a_job_waits_for_its_missing_checkpoint_and_continues_from_it(service, l
     await_phase(service, "RUNNING")
     assert list_starts(service) == [0, newest.step]
     assert list_damaged(service) == []
+
+
+@pytest.mark.parametrize("has_rows", [True, False], ids=["recorded", "only reported"])
+def test_files_that_return_overwrite_no_checkpoint_of_a_new_publisher(service, monkeypatch, has_rows):
+    service.submit("job", checkpoint={"every_steps": 10})
+    await_phase(service, "RUNNING")
+    if not has_rows:
+        monkeypatch.setattr("service.controller.records.Records.take", lambda *_: "all")
+    service.advance_until(lambda: read_job(service).step > 20)
+    bring_back = take_away(service, "jobs/job")
+    service.world.savers.clear()  # as in a rank that has never published
+    service.back.requests.pause("job", True, service.now)
+    await_phase(service, "WAITING")
+    paused = find(service.storage, "job", None)
+    assert paused.number == 4
+    bring_back()
+    service.back.requests.pause("job", False, service.now)
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, paused.step]
+
+
+def test_the_number_of_a_missing_seal_is_not_reused(service):
+    newest = train_and_pause(service, checkpoint={"every_steps": 500})
+    await_phase(service, "RUNNING")
+    take_away(service, lineage.key("job", newest.number + 1))
+    assert seal_after_rows(service.stores, "job", 9, newest.step).number == newest.number + 2
 
 
 def test_a_job_that_lacks_files_holds_up_no_other_and_can_be_cancelled(service):

@@ -106,6 +106,17 @@ def test_the_gateway_refuses_objects_that_would_mislead_the_service(storages, mo
     assert own.list("jobs/j") == [lineage.key("j", 1)]
 
 
+def test_the_gateway_accepts_only_the_next_number_while_earlier_entries_are_missing(tmp_path):
+    with closing(Gateway(own := open_storage(str(tmp_path / "storage")), WORK, tmp_path / "socket")) as gateway:
+        job = open_storage(gateway.root)
+        gateway.reserve_numbers(3)
+        for last in (3, 4):
+            with pytest.raises(StorageRefused):
+                lineage.publish(job, "j", MANIFEST, after=last + 1)
+            assert lineage.publish(job, "j", MANIFEST, after=last) == last + 1
+            own.delete_tree("jobs/j")
+
+
 def test_the_gateway_drops_a_client_that_announces_a_huge_chunk(storages, tmp_path):
     with socket.socket(socket.AF_UNIX) as sock, shorten_address(tmp_path / "socket") as address:
         sock.connect(address)

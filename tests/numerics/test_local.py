@@ -1,5 +1,6 @@
 """Local runs that share a folder keep their outputs separate."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from workers.common.local_spec import read_spec
 from workers.common.storage.backends import open_storage
 from workers.common.storage.loading import load_newest
 from workers.common.storage.tensors import unpack
+from workers.common.wire.protocol import Plan
 from workers.local import run_local, train
 from workers.numerics.state import sha256_of
 
@@ -30,6 +32,12 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
         assert sha256_of(weights) == ended["weights_sha256"]
         assert sha256_of(unpack((place / "muster-export/weights.safetensors").read_bytes())) == ended["weights_sha256"]
         assert (place / "rank-0" / "output.log").read_text().count("a sample that begins with") == lines / 2
+
+
+def test_a_rank_publishes_above_the_last_number_of_its_plan(tmp_path, monkeypatch):
+    monkeypatch.setattr("workers.local.Plan", partial(Plan, last_number=7))
+    run_local(read_spec(TINY, ["steps=1"]), TINY, 1, tmp_path, servers=SERVERS)
+    assert open_storage(str(tmp_path / "storage")).list("jobs/local/lineage") == ["jobs/local/lineage/00000008.json"]
 
 
 def test_redundant_model_parallel_ranks_cause_a_warning(tmp_path: Path) -> None:

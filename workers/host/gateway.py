@@ -81,12 +81,19 @@ class Gateway:
         self._listener = socket.socket(socket.AF_UNIX)
         self._slots = threading.Semaphore(MAX_CONNECTIONS)
         self._buffering = threading.Lock()
+        self._numbering = threading.Lock()
+        self._last_number = 0
         path.unlink(missing_ok=True)
         with shorten_address(path) as address:
             self._listener.bind(address)
         path.chmod(0o666)
         self._listener.listen(1024)
         threading.Thread(target=self._accept, name="gateway", daemon=True).start()
+
+    def reserve_numbers(self, last: int) -> None:
+        """Accept the lineage number after `last`, even if the storage has lost the entries before it."""
+        with self._numbering:
+            self._last_number = max(self._last_number, last)
 
     def close(self) -> None:
         """Accept no further calls."""
@@ -170,15 +177,19 @@ class Gateway:
             return self._storage.put_stream(key, chain(head, chunks))
         with self._buffering if is_large else nullcontext():
             data = b"".join(chain(head, chunks))
+            number = 0
             if checked := CHECKED.fullmatch(key):
                 check_object(self._work.job, key, data)
-                self._check_number(key, int(checked[2] or 0))
-            return self._storage.put(key, data)
+                number = int(checked[2] or 0)
+                self._check_number(key, number)
+            is_new = self._storage.put(key, data)
+            self.reserve_numbers(number)
+            return is_new
 
     def _check_number(self, key: str, number: int) -> None:
         """Refuse a gap in the lineage, since the controller would look for each missing entry."""
         before = (locate(self._work.job, number - 1) for locate in (entry_key, retired_key))
-        if number > 1 and all(self._storage.size(each) is None for each in before):
+        if number > self._last_number + 1 and all(self._storage.size(each) is None for each in before):
             raise StorageRefused(Reason.of("gateway_denied", key=key))
 
     def _limit(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:

@@ -27,6 +27,7 @@ from workers.common.wire.protocol import (
 from workers.common.wire.reports import Failure, HostReport, RankReport, Record, Refused
 from workers.host.devices import wait_for_free_npu
 from workers.host.disk_faults import attribute_failure, probe_job_disks
+from workers.host.gateway import Gateway
 from workers.host.hccl import may_use_hccl, read_node_status
 from workers.host.health import examine
 from workers.host.numa import find_binding
@@ -48,6 +49,7 @@ class Host(ABC):
         self._changed = threading.Condition()
         self._command_lock = threading.Lock()
         self._outbox = Outbox()
+        self._gateway: Gateway | None = None
         self._redactor = Redactor(self._work.secrets.values())
         features = list_features(self._work)
         self._report = HostReport(
@@ -80,6 +82,8 @@ class Host(ABC):
                 )
             if not self._has_started():
                 return encode(Refused("the rank process has not started"))
+            if isinstance(request, Plan) and self._gateway is not None:
+                self._gateway.reserve_numbers(request.last_number)
             try:
                 self._deliver(request, command)
             except OSError as error:

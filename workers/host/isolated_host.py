@@ -48,6 +48,8 @@ MAX_SAMPLE_SECONDS = 10.0
 class IsolatedHost(Host):
     """Runs a rank as its team."""
 
+    _gateway: Gateway
+
     def __init__(self, isolation: NodeIsolation, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
         super().__init__(work, node, folder)
         self._isolation = isolation

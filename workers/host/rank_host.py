@@ -148,7 +148,8 @@ class RankHost(Host):
         storage = open_host_storage(self._work.storage)
         if isinstance(storage, FolderStorage) and has_workspace(storage, work.job):  # the script began under isolation
             self._folder.chmod(0o700)
-            self._work = msgspec.structs.replace(work, storage=Gateway(storage, work, self._folder / "gateway").root)
+            self._gateway = Gateway(storage, work, self._folder / "gateway")
+            self._work = msgspec.structs.replace(work, storage=self._gateway.root)
 
     def _start(self, work: Work, folder: Path) -> SupervisedRank:
         launched_at = time.monotonic()

@@ -280,8 +280,12 @@ class Checkpointing:
 
     def note_restored(self, number: int, step: int) -> None:
         """Record the checkpoint from which the rank continues."""
-        self._saver.last_numbers[self._job] = number
+        self.reserve_numbers(number)
         self.saving.note_restored(step)
+
+    def reserve_numbers(self, last: int) -> None:
+        """See `Saver.reserve_numbers`."""
+        self._saver.reserve_numbers(self._job, last)
 
     def fence(self, poll: Poll) -> None:
         """Wait until the current save no longer reads the state. Call this before modifying anything but buffers."""

@@ -72,6 +72,7 @@ class Session:
 
         Raises PeerLost if a member is lost, and StepAborted if a newer plan ends the generation.
         """
+        self._rank_state.checkpointing.reserve_numbers(plan.last_number)
         if plan.givers:
             self._hand_over(plan, listener)
         if plan.counts_on(self.work.host, listener.address):

@@ -54,7 +54,7 @@ class Training:
         self._agreement = Agreement(gather, time.monotonic())
         warn = attempt.channel.report_storage_error
         self._saver = Saver(attempt.storage, self._report_published, warn, attempt.upload_files)
-        self._saver.last_numbers[attempt.work.job] = attempt.start.number
+        self._saver.reserve_numbers(attempt.work.job, max(attempt.start.number, attempt.plan.last_number))
         self._is_save_owed = False
         self._call: Call | None = None
         self._places: list[Place] = []

@@ -104,6 +104,13 @@ def send_plan(host: RankHost, term: int, generation: int) -> str:
     return "" if answer is None else decode(Refused, answer).why
 
 
+def test_the_gateway_learns_the_last_lineage_number_from_a_plan(host):
+    reserved = []
+    host._gateway = SimpleNamespace(reserve_numbers=reserved.append)
+    host.tell(encode(Plan("j1", 1, 1, (), "", None, last_number=7)))
+    assert reserved == [7]
+
+
 def test_commands_of_a_deposed_controller_are_rejected(host: RankHost) -> None:
     assert send_plan(host, 5, 2) == ""
     assert "has seen (5, 2)" in send_plan(host, 4, 3), "an older term"

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -175,6 +176,12 @@ def train(folder: Path, ranks: int, steps: int, cells: list[Cells], batches: int
 
 def values(cells: list[Cells], name: str) -> list[float]:
     return [float(each.arrays[name][0]) for each in cells]
+
+
+def test_a_script_publishes_above_the_last_number_of_its_plan(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.Plan", partial(Plan, last_number=7))
+    train(tmp_path, 1, 2, [Cells(weight=5)])
+    assert [entry.number for entry in read_lineage(FolderStorage(tmp_path), "j")] == [8]
 
 
 def test_checkpoints_carry_non_finite_metrics(tmp_path: Path) -> None:

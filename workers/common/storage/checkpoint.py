@@ -231,12 +231,16 @@ class Saver:
         self._lost: set[int] = set()
         self._snapshot: LazySnapshot | None = None
         self._frozen = FrozenStore(storage)
-        self.last_numbers: dict[str, int] = {}
-        """By job: the checkpoint that was last restored or published. Its number stays taken if the folder vanishes."""
+        self._last_numbers: dict[str, int] = {}
         self.needs_new_save = False
         """Whether the latest save failed and cannot be retried, because training has modified the state."""
         self.waits = False
         """Whether the current save is only waiting for other writers."""
+
+    def reserve_numbers(self, job: str, last: int) -> None:
+        """Publish only above lineage number `last`, even if the storage lacks those entries. They may return."""
+        with self._lock:
+            self._last_numbers[job] = max(last, self._last_numbers.get(job, 0))
 
     def begin(self, save: Save, state: Mapping[str, Readable], poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the previous saves, and write this writer's tensors from live memory in the background."""
@@ -446,8 +450,8 @@ class Saver:
             return
         if ABANDONED in pieces:
             self.needs_new_save = True  # the writer may have left, and could not request the save itself
-        elif (number := publish_manifest(self._storage, save, pieces, self.last_numbers.get(save.job, 0))) is not None:
-            self.last_numbers[save.job] = number
+        elif (number := publish_manifest(self._storage, save, pieces, self._last_numbers.get(save.job, 0))) is not None:
+            self.reserve_numbers(save.job, number)
             self._notify(save, number)
 
     def _wait_for_pieces(self, save: Save, lost: set[int]) -> list[Json] | None:

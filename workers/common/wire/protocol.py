@@ -113,6 +113,8 @@ class Plan(msgspec.Struct, frozen=True, tag="plan"):
     """Whether to use hierarchical all-reduce with sparse connections (workers/numerics/grid.py)."""
     smaller: Layout | None = None
     """The layout of the last replica if it is degraded, that is, has fewer ranks than the others."""
+    last_number: int = 0
+    """The highest lineage number that the controller knows of, which it sets when it sends the plan."""
 
     def member(self, host: int) -> Member | None:
         """Return the member on host number `host`, or None."""
