@@ -20,7 +20,10 @@ from tests.numerics.runs import train
 from tests.sampling import draw_seeds, session_seed
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
-from workers.kernels.bindings import CHAIN
+from workers.compute.operators.kernels.products import Linear
+from workers.kernels.bindings import CHAIN, Kernels
+from workers.kernels.library import load_library
+from workers.numerics.joining import join_columns, running_jointly
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
 
@@ -81,6 +84,22 @@ def test_no_choice_changes_a_gradient_or_a_moment(tmp_path, seed):
 @draw_seeds(range(session_seed(), session_seed() + 200))
 def test_no_choice_changes_many_draws(tmp_path, seed):
     check_draw(seed, tmp_path)
+
+
+def test_a_joint_product_of_several_chains_equals_separate_ones():
+    """The recipe's limit on a pass keeps its products to one chain, but the results must not depend on that limit."""
+    kernels = Kernels(load_library())
+    lengths = [CHAIN // 2 + 20, CHAIN // 2 + 30]
+    rng = np.random.default_rng(0)
+    batches = [rng.standard_normal((2, 2, length), np.float32) for length in lengths]
+    expected, found = np.zeros((2, 1, 1), np.float32)
+    for left, right in batches:
+        kernels.matmul(left.reshape(1, -1), right.reshape(-1, 1), found)
+        expected += found
+    left, right = join_columns(batches, (0, 1))
+    with running_jointly(2, [left, left, left != 0], lengths=lengths):
+        Linear(kernels, ()).add_row_products(left.reshape(-1, 1), right.reshape(-1, 1), found)
+    assert found.tobytes() == expected.tobytes()
 
 
 def test_running_out_of_memory_does_not_select_portable_code(npu):
