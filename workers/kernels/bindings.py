@@ -1,6 +1,7 @@
 """The kernels as functions of NumPy arrays. Callers allocate the outputs, so that these can be MindSpore's tensors."""
 
 import ctypes
+import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -93,7 +94,8 @@ class Kernels:
             function.restype = ctypes.c_long if name.startswith("count_") else None
         self._library = library
         self._threads = threads
-        self._pool = ThreadPoolExecutor(max(1, threads - 1), "muster-kernels")
+        self._pools: dict[int, ThreadPoolExecutor] = {}
+        """By process id, because a forked process has none of its parent's threads."""
         self._local = threading.local()
 
     def matmul(self, a: Array, b: Array, out: Array, *, adds: bool = False, rows: Rows | None = None) -> None:
@@ -267,12 +269,18 @@ class Kernels:
             return
         bounds = [count // multiple * index // threads * multiple for index in range(threads)]
         own, *others = pairwise([*bounds, count])
-        futures = [self._pool.submit(compute, *each) for each in others]
+        pool = self._get_pool()
+        futures = [pool.submit(compute, *each) for each in others]
         try:
             compute(*own)
         finally:  # no thread may write to an array that an exception frees
             for future in futures:
                 future.result()
+
+    def _get_pool(self) -> ThreadPoolExecutor:
+        if (pid := os.getpid()) not in self._pools:
+            self._pools = {pid: ThreadPoolExecutor(self._threads - 1, "muster-kernels")}
+        return self._pools[pid]
 
     def _get_scratch(self) -> int:
         local = self._local

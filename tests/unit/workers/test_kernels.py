@@ -1,6 +1,7 @@
 """The CPU kernels: their results on each target, their memory accesses, and the validation of their arguments."""
 
 import json
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -27,7 +28,25 @@ def test_threads_change_no_result(name, monkeypatch):
     monkeypatch.setattr(bindings, "MIN_THREAD_PRODUCTS", 1)
     kernels = Kernels(load_library(), threads=3)
     assert check_case(name, kernels) == DIGESTS[name]
-    assert kernels._pool._threads
+    assert kernels._get_pool()._threads
+
+
+def test_threads_work_after_a_fork(monkeypatch):
+    monkeypatch.setattr(bindings, "MIN_THREAD_PRODUCTS", 1)
+    kernels = Kernels(load_library(), threads=2)
+    ones = np.ones((64, 64), np.float32)
+
+    def multiply():
+        kernels.matmul(ones, ones, product := np.empty_like(ones))
+        assert (product == 64).all()
+
+    multiply()
+    child = multiprocessing.get_context("fork").Process(target=multiply)
+    child.start()
+    child.join(20)
+    child.kill()
+    assert child.exitcode == 0
+    multiply()
 
 
 @pytest.mark.parametrize("window", [None, 550])
