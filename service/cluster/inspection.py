@@ -1,5 +1,6 @@
-"""Per-node checks for `muster doctor`: storage access, clock skew, devices and HCCL."""
+"""Per-node checks for `muster doctor`: storage access, clock skew, devices, the CPU kernels and HCCL."""
 
+import importlib.util
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -10,7 +11,7 @@ from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.errors import ClusterUnavailable
-from workers.common.errors import StorageError
+from workers.common.errors import StorageError, UnfitNode
 from workers.common.storage.backends import open_storage
 from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.common.wire.findings import Finding
@@ -44,6 +45,20 @@ def _inspect_hccl() -> tuple[bool | None, str]:
     return True, f"`transport: auto` uses HCCL{limit}"
 
 
+@ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
+def _inspect_kernels() -> str:
+    """Return why this node cannot load its CPU kernels, or an empty string. The node may run an earlier release."""
+    if importlib.util.find_spec("workers.kernels") is None:  # before release 0.6.0
+        return ""
+    from workers.kernels.library import load_library
+
+    try:
+        load_library()
+    except UnfitNode as error:
+        return str(error)
+    return ""
+
+
 def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[Finding]:
     """Read a storage object from every live node. Raises ClusterUnavailable if Ray is unreachable."""
     try:
@@ -67,6 +82,8 @@ def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes
         sent = time.time()
         data, clock, devices = ray.get(task.remote(storage, key), timeout=INSPECTION_TIMEOUT_SECONDS)
         skew = clock - (sent + time.time()) / 2
+        kernels = _inspect_kernels.options(scheduling_strategy=place).remote()
+        kernel_problem = ray.get(kernels, timeout=INSPECTION_TIMEOUT_SECONDS)
         if node["Resources"].get("NPU"):
             check = _inspect_hccl.options(scheduling_strategy=place).remote()
             hccl.append((name, *ray.get(check, timeout=INSPECTION_TIMEOUT_SECONDS)))
@@ -76,6 +93,8 @@ def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes
     is_shared = data == expected
     yield name, is_shared, "storage is readable" if is_shared else f"storage is not shared; mount it at {storage}"
     yield from check_clock(name, skew)
+    if kernel_problem:
+        yield name, False, kernel_problem
     yield from hccl
     for kind, present in devices.items():
         if (reported := int(node["Resources"].get(kind, 0))) != present:

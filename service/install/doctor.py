@@ -28,11 +28,12 @@ from service.store.lease import clock
 from service.store.queries import Queries
 from service.store.references import ReferenceStore
 from service.store.teams import TeamStore
-from workers.common.errors import StorageError
+from workers.common.errors import StorageError, UnfitNode
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import CONFIG_FILE, find_root
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.findings import Finding, write_finding
+from workers.kernels.library import load_library, select_target
 from workers.tools.npu_setup import list_npu_warnings
 
 MIN_FREE_DISK_BYTES = 5 << 30
@@ -50,6 +51,7 @@ def run_doctor(settings: Settings) -> int:
 def examine(settings: Settings) -> Iterator[Finding]:
     """Yield the findings, the most fundamental first."""
     yield "versions", True, ", ".join(f"{name} {version(name)}" for name in ("ray", "mindspore", "numpy"))
+    yield _check_kernels()
     yield _check_tokens(settings)
     yield from _check_disks(settings)
     yield from _check_isolation(settings)
@@ -69,6 +71,14 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield from _check_storage(settings, sees_nodes=bool(is_listening))
     if all(passed for name, passed, _ in database if name == "database"):
         yield from _check_contents(settings)
+
+
+def _check_kernels() -> Finding:
+    try:
+        load_library()
+    except UnfitNode as error:
+        return "kernels", False, str(error)
+    return "kernels", True, f"loaded the CPU kernel library for {select_target()}"
 
 
 def _check_joined_node(settings: Settings) -> Iterator[Finding]:
