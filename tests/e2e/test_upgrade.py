@@ -5,6 +5,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import zipfile
 from contextlib import closing
 from pathlib import Path
 
@@ -15,8 +16,17 @@ from service.settings import ROOT
 from tests.e2e.jobs import lived, undisturbed
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
+from tests.migrations.live_scripts import ELASTIC_EPOCHS
 from tests.migrations.live_upgrade import LENGTH
-from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, extract_release
+from tests.migrations.releases import (
+    LATEST,
+    OWN_SERVICE,
+    RELEASE_0_2,
+    RELEASE_0_3,
+    RELEASE_0_4,
+    RELEASE_0_5,
+    extract_release,
+)
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import TINY, Json, Muster, cli
@@ -92,6 +102,7 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
         pytest.param(RELEASE_0_2, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_2),
         pytest.param(RELEASE_0_3, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_3),
         pytest.param(RELEASE_0_4, ["controller", "node"], marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_4),
+        pytest.param(RELEASE_0_5, ["controller", "node"], marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_5),
         pytest.param(LATEST, ["controller", "node"], marks=pytest.mark.release, id=LATEST),
         pytest.param(RELEASE_0_4, ["node", "controller"], marks=pytest.mark.endurance, id="node first"),
     ],
@@ -135,7 +146,7 @@ def split_at_restart(log: Path) -> tuple[list[str], str]:
 @needs_root
 def test_scripts_and_a_tokenization_move_to_an_upgraded_node(tmp_path: Path, postgres: Postgres) -> None:
     found = run_upgrade("live_scripts", LATEST, tmp_path, postgres.empty())
-    for name, expected in {"scaled": [], "killed": ["RANK_CRASH"], "tokenize": []}.items():
+    for name, expected in {"scaled": [], "killed": ["RANK_CRASH"], "elastic": [], "tokenize": []}.items():
         job = found[name]
         failures = [each for each in job["outcomes"] if each not in ("", "RESCALE", "SUPERSEDED", "FINISHED")]
         assert (job["upgrades"], failures) == (["release_changed"], expected), job["events"]
@@ -146,3 +157,8 @@ def test_scripts_and_a_tokenization_move_to_an_upgraded_node(tmp_path: Path, pos
     assert found["tokenize"]["phase"] == "SUCCEEDED", found["tokenize"]["reason"]
     assert set(found["kept_parts"]) == {True}
     assert found["differing_files"] == []
+    assert found["elastic"]["result"]["weights_sha256"] == undisturbed(tmp_path / "elastic")["weights_sha256"]
+    files = zipfile.Path(tmp_path / "elastic.zip", "files/")
+    assert json.loads((files / "summary.json").read_text())["epochs"] == list(range(1, ELASTIC_EPOCHS + 1))
+    logged = [int(line.split()[0]) for line in (files / "train.log").read_text().splitlines()]
+    assert logged == list(range(1, 6 * ELASTIC_EPOCHS + 1))

@@ -33,6 +33,7 @@ from service.store.ownership import MARKER
 from tests.eventually import eventually
 from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.finetunes import describe_finetunes
+from tests.migrations.kept import LAUNCH_RECORD
 from tests.migrations.releases import build_environment, emulate_npu, run_service
 from tests.service_fixture import DIGITS, Json, Muster
 from tests.tiny_chat_model import write_model
@@ -62,12 +63,11 @@ AUDIT = {"audit": 0.2, "ranks": TWO_RANKS, "keep_best": {"metric": "eval_loss"},
 SWEEP = {"space": {"params.learning_rate": [0.0001, 0.02, 0.001]}, "method": "halving", "rungs": 2, "parallel": 1}
 TEAM = "vision"
 KERNEL_JOBS = {"kernels": {"lora": 0, "ranks": 2}, "kernels-lora": {"lora": 2, "ranks": 1}}
-"""The options of the jobs that `muster finetune` creates. Only these use the CPU kernels."""
+"""The options of the jobs that `muster finetune` creates. Its defaults select the CPU kernels."""
 ELASTIC_PAUSE_STEP = 14
 """In the third epoch, so that the callbacks have saved two checkpoints."""
 LAUNCHED = ["submit", "program", "--set=execution=eager", "--set=checkpoint.every_steps=10", "--set=pace_ms=300"]
 """The command of `muster launch`, which runs in KEPT. Later allocations must repeat it, with the same files."""
-LAUNCH_RECORD = "launch.json"
 NEW_MODEL = {"model_type": "qwen3", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "head_dim": 4}
 NEW_MODEL |= {"num_attention_heads": 2, "num_key_value_heads": 1, "tie_word_embeddings": True}
 PRETRAINING = {"steps": 20, "length": 8, "global_batch_size": 4, "micro_batch_size": 2, "validation_samples": 2}
@@ -299,10 +299,14 @@ def store_installation(
         archive(folder, {"home": "/srv/muster"} | ({"isolation": isolation} if isolation else {}))
 
 
+def start_launch(python: Path, code: Path, home: Path) -> subprocess.Popen:
+    command = [python, "-P", "-m", "api.cli", "launch", "--home", home, "--cpus", "1", "--", *LAUNCHED]
+    return subprocess.Popen(command, cwd=KEPT, env=build_environment(code, home))
+
+
 def stop_launch(python: Path, code: Path, home: Path) -> None:
     """Run `muster launch`, and send it SIGTERM after its job's first checkpoint, as a batch system would."""
-    command = [python, "-P", "-m", "api.cli", "launch", "--home", home, "--cpus", "1", "--", *LAUNCHED]
-    with subprocess.Popen(command, cwd=KEPT, env=build_environment(code, home)) as process:
+    with start_launch(python, code, home) as process:
         try:
             eventually(lambda: any(home.glob("storage/jobs/*/saves/*/*.done.json")), TIMEOUT_SECONDS)
         finally:

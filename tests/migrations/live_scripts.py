@@ -1,6 +1,6 @@
-"""Upgrade to this tree while two scripts and a tokenization run, and move each to it. Prints the outcome as JSON.
+"""Upgrade to this tree while two scripts, an elastic one and a tokenization run, and move each to it.
 
-Usage: `live_scripts OLD FOLDER DATABASE`. See live_upgrade.py, which does the same for a program.
+Prints the outcome as JSON. Usage: `live_scripts OLD FOLDER DATABASE`. See live_upgrade.py for a program.
 """
 
 import json
@@ -24,11 +24,26 @@ from tests.unit.tokenizing.fixtures import write_chat_tokenizer
 from tests.unit.tokenizing.local import read_tree
 
 ENDLESS = ROOT / "tests" / "programs" / "scripts" / "endless"
+ELASTIC = ROOT / "tests" / "migrations" / "elastic"
+ELASTIC_EPOCHS = 150
+ELASTIC_SPEC = {"name": "elastic", "script": ["train.py"], "elastic": True, "shards": 2}
 
 
 def submit_script(client: Client, folder: Path, name: str, **changes: Json) -> str:
     spec = {"name": name, "script": ["train.py", str(folder / name)], "ranks": {"initial": 1, "min": 1, "max": 2}}
     return client.submit(spec | changes, ENDLESS)["id"]
+
+
+def submit_elastic_script(client: Client, folder: Path) -> str:
+    """Submit a longer form of the stored elastic script, whose steps are slow while the file `held` exists."""
+    (gate := folder / "held").touch()
+    text = (ELASTIC / "train.py").read_text().replace("model.train(6,", f"model.train({ELASTIC_EPOCHS},")
+    (code := folder / "elastic").mkdir()
+    (code / "train.py").write_text(text.replace("sleep(0.1)", f"sleep(0.7 * Path({str(gate)!r}).exists())"))
+    (code / "job.yaml").write_text(json.dumps(ELASTIC_SPEC))
+    job = client.submit(ELASTIC_SPEC | {"ranks": {"initial": 1, "min": 1, "max": 2}}, code)["id"]
+    client.scale(job, 1)
+    return job
 
 
 def submit_tokenization(muster: Muster, old: Path, folder: Path, store: GatedProxy) -> str:
@@ -61,8 +76,8 @@ def move_jobs(muster: Muster, jobs: dict[str, str]) -> None:
     """Give each job a reason to restart, and wait until it runs on the new release."""
     client = muster.client
     os.kill(list_pids(client, jobs["killed"])[0], signal.SIGKILL)
-    client.scale(jobs["scaled"], 2)
-    client.scale(jobs["tokenize"], 2)
+    for name in ("scaled", "elastic", "tokenize"):
+        client.scale(jobs[name], 2)
     for name, job in jobs.items():
         eventually(lambda job=job: list_events(client, job, "UPGRADED"), 120)
         wait_ranks(muster, job, 1 if name == "killed" else 2)
@@ -78,7 +93,7 @@ def main() -> None:
     with (
         run_moto() as server,
         GatedProxy(server) as store,
-        running(old, home, "-m", "api.cli", "serve", "--cpus=5", "ray"),
+        running(old, home, "-m", "api.cli", "serve", "--cpus=7", "ray"),
         Client.of_home(home) as client,
         ExitStack() as services,
     ):
@@ -87,8 +102,10 @@ def main() -> None:
         eventually(client.is_ready, 60)
         jobs = {"scaled": submit_script(client, folder, "scaled")}
         jobs["killed"] = submit_script(client, folder, "killed", checkpoint={"every_seconds": 2})
+        jobs["elastic"] = submit_elastic_script(client, folder)
         jobs["tokenize"] = submit_tokenization(muster, old, folder, store)
         wait_step(muster, jobs["scaled"], 4)
+        wait_step(muster, jobs["elastic"], 8)
         eventually(lambda: client.rows(jobs["killed"], "checkpoints"), 120)
         services.close()
         services.enter_context(served(ROOT, home))
@@ -98,7 +115,11 @@ def main() -> None:
         move_jobs(muster, jobs)
         store.gate.set()
         tokenized = client.wait(jobs["tokenize"], 300)
+        (folder / "held").unlink()
+        elastic = client.wait(jobs["elastic"], 300)
         found = {name: describe(client, job) for name, job in jobs.items()}
+        found["elastic"]["result"] = elastic["result"]
+        client.export(jobs["elastic"], folder / "elastic.zip")
         for name in ("scaled", "killed"):
             client.cancel(jobs[name])
             client.wait(jobs[name], 120)

@@ -1,6 +1,7 @@
 """Source trees of released commits, and services that run from them."""
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,16 +14,21 @@ from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.repeats import INSTALLATIONS
 from tests.service_fixture import Json, Muster
+from workers.kernels.build import LIBRARY_FOLDER
+from workers.kernels.library import select_target
 
 PYTHON = Path(sys.executable)
 RELEASE_0_2 = "bac0e278"
 RELEASE_0_3 = "3af83c1d"
 """It reports its version as 0.2.0."""
 RELEASE_0_4 = "7d753934"
-LATEST = "8a857128"
-"""Release 0.5.0."""
+RELEASE_0_5 = "8a857128"
+LATEST = "4db9560f"
+"""Release 0.6.0."""
 OWN_SERVICE = INSTALLATIONS
 """Marks a case that needs a further service, for the data of an earlier release."""
+KERNEL_BUILD = "workers/kernels/build.py"
+"""Releases before 0.6.0 have no kernels."""
 PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
 
 
@@ -41,7 +47,15 @@ def extract_release(commit: str, folder: Path) -> Path:
     )
     (tree := folder / commit).mkdir()
     subprocess.run(["tar", "x"], cwd=tree, input=archive.stdout, check=True)
+    if (tree / KERNEL_BUILD).exists():
+        build_kernels(tree)
     return tree
+
+
+def build_kernels(tree: Path) -> None:
+    """Give a tree this CPU's kernel library. Its own build script compiles it only if this tree's sources differ."""
+    shutil.copytree(LIBRARY_FOLDER, tree / LIBRARY_FOLDER.relative_to(ROOT))
+    subprocess.run([PYTHON, "-P", tree / KERNEL_BUILD, select_target()], check=True)
 
 
 def build_environment(tree: Path, home: Path) -> dict[str, str]:

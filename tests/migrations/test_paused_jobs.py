@@ -4,6 +4,8 @@ The selected tests of one release share a service. The release's own service res
 has their results.
 """
 
+import hashlib
+import json
 import sqlite3
 import zipfile
 from collections.abc import Callable, Collection
@@ -15,13 +17,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from api.client import Client
+from api.rest.saved_state import serving_saved_state
+from service.presence import SAVED_DATABASES
 from service.settings import ROOT, load_settings
 from tests.e2e.jobs import lived
 from tests.e2e.pacing import remove_pacing
 from tests.isolation.installation import create_environment, needs_root, public_folder
 from tests.migrations.finetunes import NPU_JOB
-from tests.migrations.keep import KEPT, TEAM
-from tests.migrations.kept import bring, extract_storage
+from tests.migrations.keep import KEPT, TEAM, start_launch
+from tests.migrations.kept import bring, bring_launch_home, extract_storage
 from tests.migrations.live_upgrade import list_events
 from tests.migrations.recorded import find_recorded, record
 from tests.migrations.releases import (
@@ -31,6 +36,7 @@ from tests.migrations.releases import (
     RELEASE_0_2,
     RELEASE_0_3,
     RELEASE_0_4,
+    RELEASE_0_5,
     emulate_npu,
     extract_release,
     run_service,
@@ -43,12 +49,16 @@ from workers.common.storage.lineage import Checkpoint, read_lineage
 from workers.common.storage.loading import load_newest
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.isolation.sandbox import list_sandboxes
+from workers.numerics.numeric_class import CPU_KERNELS
 
 pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
 USUAL = ("graph", "blocks", "eager", "one-bit", "script")
-FINETUNES = ("lora", "grpo", "deepseek", NPU_JOB)
+SCRIPTS = ("elastic", "loop")
+"""Their exported files are compared too."""
+SINCE_0_4 = ("lora", "rollback", "audit", "zero3", "pretrain", "branch")
+FINETUNES = ("kernels", "grpo", "deepseek", NPU_JOB)
 """They run the recipe in their stored bundles, on this tree's operators, sampler and built-in rewards."""
-OLDER = (RELEASE_0_4, RELEASE_0_3)
+OLDER = (RELEASE_0_5, RELEASE_0_4, RELEASE_0_3)
 """The releases before the latest that have a stored sweep and an isolated installation."""
 TEAM_JOBS = ("program", "script")
 SWEEP = "sweep"
@@ -81,12 +91,11 @@ def read_machines(home: Path) -> Machines:
         return {job: columns for job, *columns in rows}
 
 
-def install(stored: Path, home: Path, machines: Machines) -> None:
-    """Install the stored jobs with another machine's records, since a job refuses to resume on a different CPU."""
-    bring(stored, home)
-    remove_pacing(home)
-    rows = [(*machines.get(job, UNKNOWN_MACHINE), job) for job in read_machines(home)]
-    with closing(sqlite3.connect(home / "muster.db")) as database, database:
+def adapt_jobs(folder: Path, machines: Machines) -> None:
+    """Give the jobs of a database another machine's records, since a job refuses to resume on a different CPU."""
+    remove_pacing(folder)
+    rows = [(*machines.get(job, UNKNOWN_MACHINE), job) for job in read_machines(folder)]
+    with closing(sqlite3.connect(folder / "muster.db")) as database, database:
         database.executemany("UPDATE jobs SET probe = ?, numeric_class = ?, node_class = ? WHERE id = ?", rows)
 
 
@@ -126,13 +135,23 @@ def wait_for_job(muster: Muster, job: str) -> Json:
     history["upgrades"] = [row["text_parts"]["kind"] for row in list_events(muster.client, job, "UPGRADED")]
     if rewards := [name for name in ended["metrics"] if name.startswith("rewards/")]:
         history["rewards"] = {name: read_metric(name) for name in (*rewards, "frac_reward_zero_std")}
+    if ended["name"] in SCRIPTS and ended["phase"] == "SUCCEEDED":
+        history["files"] = export_files(muster, job)
     return {**ended, **history, "machines": {job: read_machines(muster.home)[job]}}
+
+
+def export_files(muster: Muster, job: str) -> dict[str, bytes]:
+    """Return the files that a script has written, by name."""
+    muster.client.export(job, export := muster.home / f"{job}.zip")
+    return {path.name: path.read_bytes() for path in zipfile.Path(export, "files/").iterdir() if path.is_file()}
 
 
 def summarize(job: Json) -> Json:
     """Return what later releases must reproduce of a job, and what they must accept about its machine."""
     check_succeeded(job)
     result = select_pinned(job["result"]) | {"best": job["result"].get("best")}
+    if "files" in job:
+        result["files"] = {name: hashlib.sha256(data).hexdigest() for name, data in job["files"].items()}
     return {"result": result} | {name: job[name] for name in ("losses", "rewards", "trials", "machines") if name in job}
 
 
@@ -167,12 +186,30 @@ class StoredInstallation:
         return summaries
 
     def _serve(self, tree: Path, home: str, names: Collection[str], machines: Machines) -> dict[str, Json]:
-        install(self.stored, self.folder / home, machines)
+        bring(self.stored, self.folder / home)
+        adapt_jobs(self.folder / home, machines)
         is_isolated = self.stored.name == "isolated"
         options = ("--local", str(self.folder)) if is_isolated else ()  # the teams' folders outlive the service
         devices = emulate_npu(self.folder / f"{home}-node") if NPU_JOB in names else nullcontext()
         with devices, run_service(tree, self.folder / home, CPUS, *options, python=self.python) as muster:
             return self.resume(muster, names)
+
+
+class LaunchHome(StoredInstallation):
+    """The home directory of a stopped `muster launch`, in which the same command runs again."""
+
+    def _serve(self, tree: Path, home: str, names: Collection[str], machines: Machines) -> dict[str, Json]:
+        place = self.folder / home
+        bring_launch_home(self.stored, place)
+        adapt_jobs(place / SAVED_DATABASES, machines)
+        with start_launch(self.python, tree, place) as process:
+            try:
+                assert process.wait(900) == 0
+            finally:
+                process.terminate()
+        with serving_saved_state(place) as (url, token, _), Client(url, token) as client:
+            saved = Muster(place / SAVED_DATABASES, client)
+            return {job["name"]: wait_for_job(saved, job["id"]) for job in client.jobs()}
 
 
 def list_selected(request: pytest.FixtureRequest, fixture: str, release: str, parameter: str) -> set[str]:
@@ -200,9 +237,7 @@ def resume_team_jobs(muster: Muster, names: Collection[str]) -> dict[str, Json]:
     jobs = resume_jobs(muster, names)
     check_succeeded(jobs["script"])
     assert [box.team for box in list_sandboxes(load_settings(muster.home).node_isolation)] == [TEAM]
-    export = muster.home / "script.zip"
-    muster.client.export(jobs["script"]["id"], export)
-    assert zipfile.Path(export, "files/starts.txt").read_text() == 2 * "started\n"
+    assert export_files(muster, jobs["script"]["id"])["starts.txt"] == 2 * b"started\n"
     return jobs
 
 
@@ -228,7 +263,8 @@ def check_succeeded(job: Json) -> None:
 def check_resumed(job: Json) -> None:
     check_succeeded(job)
     paused, resumed, *_ = job["generations"]
-    assert 0 < paused["ended_step"] == resumed["from_step"] < job["step"] == job["steps_total"]
+    assert 0 < paused["ended_step"] == resumed["from_step"] < job["step"]
+    assert job["steps_total"] == (0 if job["name"] == "loop" else job["step"])  # a custom loop reports no length
     assert not {"RERUN", "DIVERGENCE"} & set(job["kinds"])
 
 
@@ -261,15 +297,48 @@ def list_recent_cases(name: str) -> list:
 @pytest.mark.parametrize(
     ("release", "compared"),
     [
-        *list_cases(LATEST, ["zero3", "pretrain", *FINETUNES]),
-        *list_cases(LATEST, [*USUAL, "branch", "rollback", "audit"], pytest.mark.sample(1)),
-        *list_cases(RELEASE_0_4, [*USUAL, "lora", "rollback", "audit", "zero3", "pretrain", "branch"], OWN_SERVICE),
+        *list_cases(LATEST, ["zero3", "pretrain", *SCRIPTS, *FINETUNES]),
+        *list_cases(LATEST, [*USUAL, "lora", "kernels-lora", "branch", "rollback", "audit"], pytest.mark.sample(1)),
+        *list_cases(RELEASE_0_5, [*USUAL, *SINCE_0_4, "grpo", "deepseek", NPU_JOB], OWN_SERVICE),
+        *list_cases(RELEASE_0_4, [*USUAL, *SINCE_0_4], OWN_SERVICE),
         *list_cases(RELEASE_0_3, [*USUAL, "lora", "rollback", "audit"], OWN_SERVICE),
         *list_cases(RELEASE_0_2, [*USUAL, "lora"], OWN_SERVICE),
     ],
 )
 def test_paused_job_ends_as_in_the_release(release, compared, paused):
     check_same_end(paused(release), *compared)
+
+
+@pytest.mark.parametrize(("release", "resumed"), list_cases(LATEST, ["elastic"]))
+def test_callbacks_continue_with_their_state_and_files(release, resumed, paused):
+    """Each step and epoch is counted once, and each epoch's file has its own weights."""
+    job = paused(release).jobs["elastic"]
+    files = job["files"]
+    assert 12 < job["generations"][0]["ended_step"] < 30
+    assert [int(line.split()[0]) for line in files["train.log"].splitlines()] == list(range(1, 37))
+    summary = json.loads(files["summary.json"])
+    assert (summary["steps"], summary["epochs"]) == (36, [1, 2, 3, 4, 5, 6])
+    assert len({files[f"epoch-{epoch}.ckpt"] for epoch in summary["epochs"]}) == 6
+
+
+@pytest.mark.parametrize(("release", "resumed"), list_cases(LATEST, ["loop"]))
+def test_a_custom_loop_continues_at_its_step(release, resumed, paused):
+    job = paused(release).jobs["loop"]
+    assert job["files"]["starts.txt"].decode().split() == ["0", str(job["generations"][0]["ended_step"])]
+
+
+@pytest.mark.parametrize(("release", "resumed"), list_cases(LATEST, ["kernels"]))
+def test_the_paused_finetune_runs_on_the_kernels(release, resumed, paused):
+    [(_, numeric_class, _)] = paused(release).jobs["kernels"]["machines"].values()
+    assert CPU_KERNELS in json.loads(numeric_class)
+
+
+@pytest.mark.sample(1, group="stored installations")
+@pytest.mark.parametrize("release", [LATEST])
+def test_a_stopped_launch_ends_as_in_the_release(release, tmp_path):
+    """test_launch_home.py migrates its databases in every run."""
+    home = LaunchHome(KEPT / release / "launch", tmp_path)
+    check_same_end(home.resume_in_both([], ["program"]), "program")
 
 
 def allocate_trained(checkpoint: Checkpoint) -> dict[str, np.ndarray]:

@@ -19,8 +19,9 @@ from tests.fork_servers import SERVERS
 from tests.migrations import local_trainer
 from tests.migrations.keep import COMBINED, KEPT, NEW_MODEL, RECIPE, ROLLBACK, write_sources
 from tests.migrations.recorded import find_recorded, record
-from tests.migrations.releases import LATEST, build_environment, extract_release, run_cli, select_pinned
+from tests.migrations.releases import LATEST, RELEASE_0_5, build_environment, extract_release, run_cli, select_pinned
 from tests.tiny_chat_model import write_model
+from workers.common.local_spec import read_spec
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
 PROGRAM = KEPT / "program"
@@ -149,21 +150,30 @@ def write_job_folder(tree: Path, folder: Path, words: list[str]) -> Path:
 
 
 @pytest.mark.sample(3, group="pinned programs")
+@pytest.mark.parametrize("kernels", ["", "--kernels 0"], ids=["kernels", "operators"])
 @pytest.mark.parametrize("options", ["--lora 2", "--lora 0"], ids=["lora", "full"])
-def test_a_finetune_without_the_kernels_repeats_the_releases(options, check_same_end, request, tmp_path):
-    """The upgrade notes promise this for the same command, so each tree chooses its own defaults."""
-    words = [str(write_model(tmp_path / "base")), str(RECIPE / "chats.jsonl"), "--steps", "4", *options.split()]
-    current = write_job_folder(ROOT, tmp_path / "current", [*words, "--kernels", "0"])
+def test_a_finetune_command_repeats_the_releases(options, kernels, check_same_end, request, tmp_path):
+    """Each tree chooses its own defaults. A change of this result needs an upgrade note."""
+    words = [str(write_model(tmp_path / "base")), str(RECIPE / "chats.jsonl"), "--steps", "4"]
+    words += [*options.split(), *kernels.split()]
+    current = write_job_folder(ROOT, tmp_path / "current", words)
+    assert bool(read_spec(current)["params"]["kernels"]) == (not kernels)
     check_same_end(
         current, {}, lambda: write_job_folder(request.getfixturevalue("release"), tmp_path / "released", words)
     )
 
 
 @pytest.mark.sample(3, group="pinned programs")
-def test_a_job_that_cannot_use_its_kernels_runs_on_ranks_of_the_release(train_released, tmp_path):
-    """The controller keeps only the jobs that use the kernels off older hosts."""
-    changes = {"precision": {"compute": "fp16", "loss_scale": 1}, "execution": "eager", "steps": 1}
-    assert train_released(RECIPE, configure_recipe(tmp_path, kernels=1, validation=0) | changes)["steps"] == 1
+@pytest.mark.parametrize(
+    ("commit", "changes"),
+    [(LATEST, {}), (RELEASE_0_5, {"precision": {"compute": "fp16", "loss_scale": 1}, "execution": "eager"})],
+    ids=[LATEST, RELEASE_0_5],
+)
+def test_current_recipe_runs_on_ranks_of_the_release(commit, changes, tmp_path):
+    """The controller keeps only the jobs that use the kernels off hosts of 0.5.0, and an fp16 job does not."""
+    spec = configure_recipe(tmp_path, kernels=1, validation=0) | changes | {"steps": 1}
+    with run_trainer(extract_release(commit, tmp_path), tmp_path) as train:
+        assert train(RECIPE, spec)["steps"] == 1
 
 
 @pytest.mark.sample(1)

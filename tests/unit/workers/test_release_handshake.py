@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 
 from service.settings import ROOT
-from tests.migrations.releases import LATEST, RELEASE_0_4
+from tests.migrations.releases import LATEST, RELEASE_0_4, RELEASE_0_5
 from tests.unit.workers.test_collectives import LIMIT, members
 from workers.collectives import links, rendezvous
 from workers.common import release
@@ -29,6 +29,8 @@ def load_released(module, commit):
     [
         (LATEST, "run_server_handshake", 0),
         (LATEST, "run_client_handshake", 0),
+        (RELEASE_0_5, "run_server_handshake", 0),
+        (RELEASE_0_5, "run_client_handshake", 0),
         (RELEASE_0_4, "run_server_handshake", 0),
         (RELEASE_0_4, "run_client_handshake", 1),
     ],
