@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict
 
+from workers.common.messages.reason import Reason
 from workers.isolation.config import Isolation, NodeIsolation
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -213,7 +214,10 @@ def load_settings(home: Path) -> Settings:
 
 def read_stored_settings(folder: Path) -> Settings:
     """Read settings.json with the paths of the home directory in which it was written."""
-    return Settings.model_validate(json.loads((folder / "settings.json").read_text()))
+    fields = json.loads((path := folder / "settings.json").read_text())
+    if isinstance(fields, dict) and (unknown := sorted(fields.keys() - Settings.model_fields.keys())):
+        raise ValueError(Reason.of("settings_unknown", path=str(path), names=", ".join(unknown)))
+    return Settings.model_validate(fields)
 
 
 def relocate_settings(settings: Settings, home: Path) -> Settings:

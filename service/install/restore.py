@@ -37,7 +37,7 @@ from service.store.archive import BUCKET, DUMP, SETTINGS, extract_archive
 from service.store.backup import find_leader, hide_password, replace_databases
 from service.store.checkpoints import CheckpointStore
 from service.store.cleanup import CleanupStore
-from service.store.engine import disposing, migrate, open_engine
+from service.store.engine import disposing, migrate_if_outdated, open_engine
 from service.store.grants import salvage_grants
 from service.store.ownership import OwnershipStore, salvage_ownership
 from service.store.references import ReferenceStore
@@ -265,9 +265,10 @@ def reconcile(
             require_independent(settings)
         storage = open_home_storage(settings.home)
         ownership = OwnershipStore(engine, storage, find_root(settings.home))
-        if adopts and not ownership.has_schema():
-            migrate(engine, "truth")
-            migrate(bulk, "bulk")
+        # A service's databases keep their schema, since a restore is also the first step of a downgrade.
+        if settings.is_launched or (adopts and not ownership.has_schema()):
+            migrate_if_outdated(engine, "truth")
+            migrate_if_outdated(bulk, "bulk")
         _tie_to_storage(ownership, adopts, now)
         if adopts:
             forget_original(settings.home)

@@ -23,13 +23,14 @@ import structlog
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from service.errors import Conflict, NoSpareConnection, StoreUnavailable, StoreUnwritable
+from service.errors import Conflict, NoSpareConnection, StoreUnavailable, StoreUnwritable, Unsupported
 from service.store.mounts import refuse_misplaced, require_local_filesystem
 from service.store.postgres import READ_ONLY, Component, begin_on_server, create_postgres_engine
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from service.store.text import build_cleaner, clean_text_parameters, to_json
 from service.store.utc import Utc
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.release import RELEASE
 from workers.common.storage.disks import probe_disk
 
 if TYPE_CHECKING:  # alembic is slow to import, and most starts have nothing to migrate
@@ -309,16 +310,22 @@ def open_engines(url: str, bulk_url: str, component: Component | None = None) ->
 
 def migrate_databases(engines: Engines) -> Engines:
     """Migrate and return both databases, retrying while either is unavailable."""
-    wait_for_database(partial(_migrate_if_outdated, engines[0], "truth"))
-    wait_for_database(partial(_migrate_if_outdated, engines[1], "bulk"))
+    wait_for_database(partial(migrate_if_outdated, engines[0], "truth"))
+    wait_for_database(partial(migrate_if_outdated, engines[1], "bulk"))
     return engines
 
 
-def _migrate_if_outdated(engine: Engine, schema: Schema) -> None:
-    """Migrate a database. One that has the newest version needs no lock, and also opens while it is read-only."""
+def migrate_if_outdated(engine: Engine, schema: Schema) -> None:
+    """Migrate a database. Raises Unsupported if a later release has migrated it.
+
+    One that has the newest version needs no lock, and also opens while it is read-only.
+    """
+    newest = list_versions(schema)[-1]
     with reading(engine) as connection:
         version = _read_version(connection, schema)
-    if version != list_versions(schema)[-1]:
+        if is_newer(connection, schema):
+            raise Unsupported(Reason.of("database_newer", version=version, most=newest, release=RELEASE))
+    if version != newest:
         with _translate_errors(engine):
             migrate(engine, schema)
 
