@@ -53,6 +53,8 @@ from workers.host.process import kill_marked, marks_below
 
 FENCED_GENERATIONS = 1000
 """How many generation numbers a takeover leaves to its predecessor, whose controller may still be planning."""
+MAX_CLAIMS = 3
+"""Edits may win a claim, and a read-only disk refuses all."""
 STAGING_PREFIX = "partial-"
 
 
@@ -67,15 +69,17 @@ class JobState:
 @contextmanager
 def claiming_home(home: Path, command: str = presence.LAUNCH) -> Iterator[None]:
     """Keep others out of a home directory. Waits for an edit, and raises Unsupported if an allocation is using it."""
-    while True:
+    for _ in range(MAX_CLAIMS):
         while _is_edited(home):
             time.sleep(presence.RENEWAL_SECONDS)
         # The loser of a takeover notices it in `require_own_home`, and its controller by the storage's new owner.
         with presence.holding_home(home, command, lambda _: None):
             time.sleep(presence.RENEWAL_SECONDS)  # of two that start together, the later writer wins
-            if presence.read_other_host(home) is None:
+            if (other := presence.read_other_host(home)) is None:
                 yield
                 return
+            host = other.host
+    raise Unsupported(Reason.of("launch_home_in_use", folder=str(home), name=host))
 
 
 def _is_edited(home: Path) -> bool:

@@ -32,6 +32,8 @@ class Announcement:
     ray_address: str = ""
     exit_code: int | None = None
     outcome: str = ""
+    is_stopping: bool = False
+    """Whether the exit code follows once the job has saved."""
     heartbeat: int = 0
 
 

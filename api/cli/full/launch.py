@@ -1,6 +1,7 @@
 """`muster launch`: runs one job on the nodes of a batch allocation. Node 0 is the head, and the others join it."""
 
 import os
+import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -27,12 +28,16 @@ from service.install.secret_files import RAY_TOKEN
 from service.settings import Settings, load_settings, read_token, write_private
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import find_root
+from workers.common.storage.disks import replace_output_streams
 from workers.common.storage.hccl_records import JOINED_STORAGE
 
 HEAD_START_SECONDS = 600.0
 HEAD_SILENCE_SECONDS = 120.0
 OUTCOME_SECONDS = 20.0
-"""How long a stopped worker waits for the head. Slurm may kill all nodes as soon as one exits with an error."""
+"""How long a stopped worker waits for the head to stop too.
+
+Slurm may kill all nodes as soon as one exits with an error, and `srun` exits with the highest code of all.
+"""
 
 
 @subcommand(app, "launch", context_settings={"allow_interspersed_args": False})
@@ -57,6 +62,8 @@ def launch(
     """Run a job on every node of a Slurm, ModelArts or torchrun allocation. The same command continues it later."""
     from service.install.local_folder import creating_local_folder
 
+    if sys.stdout is sys.__stdout__:  # the batch system's log may be on the same full disk as the home directory
+        replace_output_streams()
     words = words or []
     check_command(words)
     check_cpus(cpus)
@@ -107,7 +114,10 @@ def _run_worker(node: Node) -> int:
             time.sleep(rendezvous.POLL_SECONDS)
         node.stop_gracefully(unless=lambda: head.refresh().exit_code is not None)
     deadline = time.monotonic() + (OUTCOME_SECONDS if head.latest.workers else 0)
-    while (news := head.refresh()).exit_code is None and time.monotonic() < deadline and not node.stop.is_urgent:
+    while (news := head.refresh()).exit_code is None and not node.stop.is_urgent:
+        is_outcome_due = news.is_stopping and head.silence < HEAD_SILENCE_SECONDS
+        if time.monotonic() >= deadline and not is_outcome_due:
+            break
         time.sleep(rendezvous.POLL_SECONDS)
     err.print(f"node {node.allocation.rank}: {news.outcome or 'stopped by a signal'}")
     return UNFINISHED if news.exit_code is None else news.exit_code

@@ -108,6 +108,7 @@ def _run_job(node: Node, words: Sequence[str], news: Announcement) -> tuple[int,
             if _wait_for_nodes(head, client):
                 _start_jobs(head, client, wanted)
         finally:
+            news.is_stopping = True
             _require_own_home(head)
             node.stop_gracefully()
     return _end_allocation(head)

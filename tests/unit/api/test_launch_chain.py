@@ -6,7 +6,7 @@ import subprocess
 from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from typer.testing import CliRunner
@@ -23,7 +23,8 @@ from service.install.allocation import Allocation
 from service.install.launch_progress import Progress, explain_futility, update_progress
 from service.install.local_folder import creating_local_folder
 from service.settings import Settings
-from service.store.engine import disposing, open_engine
+from service.store.engine import disposing, open_engine, writing
+from service.store.logs import put_lines
 from service.store.queries import Queries
 from service.store.requests import RequestStore
 from tests.builders import spec
@@ -36,6 +37,7 @@ from workers.common.jobfolder.packing import pack
 from workers.common.messages.reason import kind_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, key, read_lineage, select_valid_checkpoints
+from workers.common.wire.reports import Record
 
 SIGNAL = False
 LIMIT = True
@@ -116,7 +118,6 @@ def allocate(home, act):
         launch_head._release_jobs(head)
         try:
             act(run, head)
-            launch_head._note_obstacle(head, Queries(run.engine, run.engine).job(head.job), waited=0)
             run.controller.reconciler.drain_all_nodes()
             advance_until(run, "WAITING")
         finally:
@@ -124,8 +125,7 @@ def allocate(home, act):
         head.node.stop.is_signalled = True
         return False
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(launch_head, "_wait_for_nodes", run_service)
+    with patch.object(launch_head, "_wait_for_nodes", run_service):
         return muster("launch", "--home", str(home))
 
 
@@ -136,6 +136,13 @@ def train(run, _):
 
 def idle(*_):
     pass
+
+
+def follow_until_it_gives_up(run, head):
+    run.advance(3)
+    client = Mock(job=lambda job: Queries(run.engine, run.engine).job(job), rows=lambda *_: [])
+    with patch.multiple(launch_head, USER_SECONDS=0, POLL_SECONDS=0.01):
+        assert not launch_head._follow_job(head, client, head.job, Mock(news=lambda _: ()))
 
 
 def list_checkpoints(home, job="mine"):
@@ -162,11 +169,25 @@ def test_a_chain_names_its_step_and_ends_after_three_idle_allocations(home):
 
 
 @pytest.mark.slow
+def test_the_lines_that_a_script_writes_while_it_stops_reach_the_output(home):
+    def write_lines(run, head):
+        train(run, head)
+        generation = Queries(run.engine, run.engine).load("mine").generation
+        lines = [Record("line", generation, 0, text, 0.0) for text in ("shown before", "written at the end")]
+        with writing(run.controller.bulk) as connection:
+            put_lines(connection, "mine", 1, 10_000, lines)
+        head.feed = Mock(last_line=launch_home.load_lines(head.settings, "mine", 0)[0]["id"])
+
+    text = allocate(home, write_lines)[1]
+    assert ("shown before" in text, "written at the end" in text) == (False, True)
+
+
+@pytest.mark.slow
 def test_a_lost_checkpoint_ends_the_chain_and_its_remedy_works_on_a_login_node(home):
     assert [allocate(home, train)[0] for _ in range(2)] == [75, 75]
     *_, earlier, newest = list_checkpoints(home)
     (home / "storage" / key("mine", newest.number)).unlink()
-    code, text = allocate(home, lambda run, _: run.advance(3))
+    code, text = allocate(home, follow_until_it_gives_up)
     assert (code, has_code(text, "launch_files_missing")) == (3, True), text
     run_named_command(text, "storage reconcile")
     assert has_code(allocate(home, idle)[1], "continues_from_checkpoint", step=str(earlier.step))
@@ -178,6 +199,7 @@ def test_a_paused_job_gets_no_allocation_until_a_login_node_resumes_it(home):
     def pause(run, head):
         train(run, head)
         RequestStore(run.engine).pause("mine", True, run.now)
+        follow_until_it_gives_up(run, head)
 
     assert allocate(home, pause)[0] == 3
     code, text = allocate(home, Mock(side_effect=AssertionError))
@@ -213,8 +235,7 @@ def test_a_login_node_changes_nothing_during_an_allocation(home):
     fields = {"host": "first", "pid_namespace": "other", "command": presence.LAUNCH}
     (home / presence.FILE).write_text(json.dumps(fields))
     version = launch_home.read_version(home)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(presence, "find_live_host", presence.read_other_host)
+    with patch.object(presence, "find_live_host", presence.read_other_host):
         for command in ("cancel mine", "storage reconcile --forget-missing"):
             assert has_code(muster(*command.split())[1], "launch_read_only", name="first"), command
     assert launch_home.read_version(home) == version

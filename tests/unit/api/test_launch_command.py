@@ -182,6 +182,21 @@ def test_a_worker_ignores_earlier_heads_and_exits_with_the_code_of_its_own(tmp_p
         assert launch._run_worker(node) == 1
 
 
+def test_a_stopped_worker_waits_for_the_exit_code_of_a_head_that_is_saving(tmp_path, monkeypatch):
+    monkeypatch.setattr(rendezvous, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(launch, "OUTCOME_SECONDS", 0)
+    watcher = rendezvous.HeadWatcher(tmp_path)
+    monkeypatch.setattr(rendezvous, "HeadWatcher", lambda _: watcher)
+    node = Node(Settings(home=tmp_path), Allocation(2, 1), tmp_path, StopRequest(0))
+    with rendezvous.announcing(tmp_path) as news:
+        eventually(lambda: watcher.refresh().workers)
+        assert launch._run_worker(node) == 75
+        news.is_stopping = True
+        eventually(lambda: watcher.refresh().is_stopping)
+        Timer(0.1, setattr, (news, "exit_code", 3)).start()
+        assert launch._run_worker(node) == 3
+
+
 @pytest.mark.parametrize("is_network", [False, True])
 def test_local_files_are_private_and_on_a_local_disk(tmp_path, monkeypatch, is_network):
     temporary = tmp_path / ("long" * 10)
