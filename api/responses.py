@@ -137,6 +137,8 @@ class Job(TypedDict):
     replaying_from: int | None
     goodput: float | None
     """Fraction of the time since the first step spent on new steps that no anomaly discarded."""
+    is_stalled: bool
+    """Whether the ranks run but complete no step. The phase is then RUNNING or REGROUPING, and `reason` says why."""
     stalled_seconds: float
     steps_redone: int
     faults: int
@@ -566,6 +568,7 @@ class Relative(TypedDict):
     phase: Phase
     desired_paused: bool
     is_suspended: bool
+    is_stalled: bool
     step: int
     relation: Literal["ancestor", "branch"]
     branch_step: int | None

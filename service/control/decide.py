@@ -11,7 +11,6 @@ from math import isfinite
 from typing import assert_never
 
 from service.control.health.failure import Cause, describe_peer_losses, excuse, find_causes
-from service.control.health.hang import describe_stall
 from service.control.health.node_faults import find_missing_feature, find_node_fault
 from service.control.lifecycle.clock_jumps import clamp_timestamps
 from service.control.lifecycle.draft import Decision, Draft
@@ -30,6 +29,7 @@ from service.control.lifecycle.exclusions import (
     expire_exclusions,
     locate,
 )
+from service.control.lifecycle.stalls import fail_if_deadlocked, track_stall
 from service.control.lifecycle.startup import DETAILED, awaits_first_report, describe_startup, get_startup_deadline
 from service.control.lifecycle.stopping import (
     accept_suspension,
@@ -40,6 +40,7 @@ from service.control.lifecycle.stopping import (
     exclude_downtime,
     find_stop_reason,
     is_out_of_time,
+    record_shutdown,
 )
 from service.control.policies.assigned_size import follow_offer, record_step_time
 from service.control.policies.balance import assign_evenly
@@ -56,7 +57,7 @@ from service.control.state.job import Generation, GenerationState, Job, Phase, S
 from service.control.state.membership import find_trained_ranks, forms_grid, get_last_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_mesh_positions
-from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of, kinds_in
+from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.wire.reports import RankReport, Restored, merge_notes
 from workers.numerics.grid import needs_grid
 
@@ -86,6 +87,7 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
             pass
         case _ as never:
             assert_never(never)
+    record_shutdown(draft)
     events = tuple(draft.events)
     closed = tuple(draft.closed)
     return Decision(draft.job, draft.generation, draft.hosts, events, draft.requeue_time, draft.next, closed)
@@ -338,7 +340,7 @@ def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
     record_release(draft)  # a controller of an earlier release may have started the ranks
     reports = [report for number in draft.live.hosts if (report := get_last_report(draft.seen, number)) is not None]
     _update_progress(draft, reports)
-    _report_blockage(draft, reports)
+    track_stall(draft, reports)
     if finish_or_cancel(draft) or release_hosts(draft):
         return
     accept_suspension(draft, offer)
@@ -352,7 +354,7 @@ def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
         reconcile_script(draft, offer, secret)
     elif draft.live.is_closing and is_overdue and not is_held_up:
         fail(draft, Cause("HANG", Reason.of("did_not_save"), -1))
-    else:
+    elif not fail_if_deadlocked(draft):
         record_step_time(draft)
         follow_offer(draft, offer)
         autoscale(draft, offer)
@@ -379,23 +381,6 @@ def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
         replaying_from=None,
         steps_total=newest.steps_total or job.steps_total,
     )
-
-
-def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:
-    """Emit an event when the ranks become blocked, and when they recover."""
-    # While one rank's upload fails, the others report only that the checkpoint is slow.
-    troubles = (report.trouble for report in reports if report.trouble)
-    refused = min(troubles, key=lambda text: "storage_slow" in kinds_in(text), default="")
-    blockage = Reason.recognize(refused) if refused else describe_stall(draft.live, draft.seen)
-    if is_repeat(blockage, draft.job.trouble):
-        return
-    if blockage:
-        draft.emit("TROUBLE", blockage)
-    else:
-        draft.emit("TROUBLE_OVER", Reason.of("trouble_over"))
-        if draft.live.is_closing:  # restart the save timeout
-            draft.generation = replace(draft.live, symptom_at=draft.now)
-    draft.job = replace(draft.job, trouble=blockage)
 
 
 def _describe_host(seen: Seen, number: int) -> Reason:

@@ -27,6 +27,8 @@ class Observer:
         """By job: the state of its hosts before the last read, the time, and the end record."""
         self._outage_at: datetime | None = None
         self._blocked_at: dict[str, datetime] = {}
+        self._progress: dict[str, tuple[object, datetime]] = {}
+        """By job: the steps and states of its members, and when they last changed."""
 
     def note_outage(self, now: datetime) -> None:
         """Record that no job could be reconciled until now."""
@@ -40,6 +42,7 @@ class Observer:
         """Discard the cached state of a job that has ended."""
         self._results.pop(job, None)
         self._blocked_at.pop(job, None)
+        self._progress.pop(job, None)
 
     def observe(self, snapshot: Snapshot, capacity: Capacity, seal: SealSeen | None, now: datetime) -> Seen:
         """Observe a job. Raises StorageError or StoragePending if the decision depends on an unread end record."""
@@ -68,7 +71,17 @@ class Observer:
             node_releases=releases,
             nodes=nodes,
             storage=self._stores.storage_name,
+            advanced_at=self._update_advanced_at(snapshot.job.id, members, now),
         )
+
+    def _update_advanced_at(self, job: str, members: Iterable[HostSeen], now: datetime) -> datetime:
+        """Return `Seen.advanced_at`."""
+        ranks = (each.report.rank for each in members if isinstance(each, Reporting))
+        progress = {(rank.generation, rank.step, rank.state) for rank in ranks}
+        known, since = self._progress.get(job, (None, now))
+        since = min(since, now) if progress == known else now
+        self._progress[job] = progress, since
+        return since
 
     def _update_blocked_at(self, job: str, hosts: Iterable[HostSeen], now: datetime) -> datetime | None:
         """Return `Seen.blocked_at`."""

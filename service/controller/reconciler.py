@@ -132,9 +132,9 @@ class Reconciler:
         self._cache.stale.update(self._cache.known)
 
     def drain_all_nodes(self) -> None:
-        """Make every job save a checkpoint and wait. Nothing is stored, so the next controller resumes the jobs."""
+        """Make every job save a checkpoint and wait. No request is stored, so the next controller resumes the jobs."""
         if self._shutdown is None:
-            self._shutdown = Notice(Reason.of("node_told"), self._now())
+            self._shutdown = Notice(Reason.of("node_told"), self._now(), is_shutdown=True)
 
     @property
     def has_ranks(self) -> bool:

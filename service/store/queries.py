@@ -10,6 +10,7 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.goodput import compute_kept_share, measure_throughput, summarize_goodput
 from service.control.scheduling.holders import held_by, waits_for_capacity
+from service.control.state.idle_time import get_end, is_stalled
 from service.control.state.job import TRAINS, Generation, GenerationState, Job, Phase
 from service.control.state.replicas import locate_partition
 from service.errors import NotFound
@@ -388,9 +389,16 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation], discar
     row = with_trial(with_suspension(row))
     version = row.pop("version")
     desired_version = row.pop("desired_version")
-    summary = summarize_goodput(generations, row["changed"], compute_kept_share(generations, row["step"], discarded))
+    # The status of an ended job is final. Otherwise it is as fresh as the last controller heartbeat.
+    heartbeat = row.pop("looked")
+    changed = row["changed"]
+    is_over = heartbeat is None or Phase(row["phase"]).is_terminal
+    as_of = changed if is_over else max(heartbeat, changed)
+    current = next((item for item in generations if item.number == row["generation"]), None)
+    summary = summarize_goodput(generations, as_of, compute_kept_share(generations, row["step"], discarded))
     parts = {
         "goodput": summary.goodput,
+        "is_stalled": current is not None and is_stalled(current),
         "stalled_seconds": summary.stalled,
         "steps_redone": summary.steps_redone,
         "faults": summary.faults,
@@ -406,11 +414,6 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation], discar
     parts["steps_per_second"] = steps_per_second
     has_estimate = steps_per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / steps_per_second if has_estimate else None
-    # The status of an ended job is final. Otherwise it is as fresh as the last controller heartbeat.
-    heartbeat = row.pop("looked")
-    changed = row["changed"]
-    is_over = heartbeat is None or Phase(row["phase"]).is_terminal
-    as_of = changed if is_over else max(heartbeat, changed)
     row["training_seconds"] = _sum_training_seconds(generations, as_of)
     row["spec"] = spec_in_layout(row)
     row["metrics"], row["non_finite_metrics"] = split_non_finite(row["metrics"])
@@ -422,14 +425,13 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation], discar
     if layout_from(row.pop("refused_layout")) == layout_from(row["desired_layout"]):
         row["desired_layout"] = None  # the request was rejected, and the ranks keep their layout
     del row["layout"]
-    current = next((item for item in generations if item.number == row["generation"]), None)
     hosts = () if current is None or current.state is GenerationState.ENDED else current.hosts
     return row | parts | {"ranks": len(hosts), "etag": f"{version}.{desired_version}", "as_of": as_of}
 
 
 def _sum_training_seconds(generations: Sequence[Generation], until: datetime) -> float | None:
     """Return for how long the generations were live, or None if none was."""
-    periods = [(item.ended_at or until) - item.live_at for item in generations if item.live_at is not None]
+    periods = [get_end(item, until) - item.live_at for item in generations if item.live_at is not None]
     return sum(max(0.0, period.total_seconds()) for period in periods) if periods else None
 
 

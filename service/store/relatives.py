@@ -6,16 +6,25 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
+from service.control.state.idle_time import Moment
+from service.control.state.job import GenerationState
 from service.store import tables as t
 from service.store.repository import Rows
 
 MAX_ANCESTORS = 8
 MAX_BRANCHES = 100
 FIRST_STEP = sa.select(sa.func.min(t.generations.c.from_step)).where(t.generations.c.job == t.jobs.c.id)
+IS_STALLED = sa.exists().where(
+    t.generations.c.job == t.jobs.c.id,
+    t.generations.c.state == GenerationState.LIVE.value,
+    t.generations.c.seconds[Moment.STALL.value].as_float().is_not(None),
+)
+STATUS_FIELDS = ("id", "name", "phase", "desired_paused", "is_suspended", "is_stalled", "step")
 JOBS = sa.select(
     *t.jobs.c["id", "name", "team", "phase", "desired_paused", "is_suspended", "step", "created"],
     t.jobs.c.spec["start_from"].label("start_from"),
     FIRST_STEP.scalar_subquery().label("first_step"),
+    IS_STALLED.label("is_stalled"),
 )
 
 
@@ -46,5 +55,5 @@ def _describe(relative: Any, relation: str, child: Any) -> dict[str, Any]:
     """`child` is the job that started from a checkpoint. Its spec may only say `best`, or name no step."""
     requested = child.start_from.get("step")
     branch_step = requested if isinstance(requested, int) else child.first_step
-    row = {name: getattr(relative, name) for name in ("id", "name", "phase", "desired_paused", "is_suspended", "step")}
+    row = {name: getattr(relative, name) for name in STATUS_FIELDS}
     return row | {"relation": relation, "branch_step": branch_step}

@@ -116,6 +116,44 @@ def test_shared_stall_is_not_a_rank_hang(muster: Muster, tmp_path: Path) -> None
     assert len(lived(muster, job)) == 1
 
 
+BLOCKING_PROGRAM = """
+import itertools, os, threading
+import numpy as np
+from mindspore import nn
+
+def build(ctx):
+    reads = itertools.count()
+    blocks = os.path.exists(ctx.params["gate"])
+
+    def load(item, rng):
+        if next(reads) == 200 and blocks:
+            threading.Event().wait()
+        return item
+
+    x = np.sin(np.arange(4096, dtype=np.float32)).reshape(-1, 4)
+    return ctx.Program(network=nn.Dense(4, 1), loss=nn.MSELoss(), optimizer=lambda p: nn.SGD(p, 0.01),
+                       dataset=(x, x[:, :1] ** 2), transform=load, prefetch=False)
+"""
+
+
+@pytest.mark.endurance
+def test_a_job_whose_ranks_all_deadlock_is_stalled_and_restarts(muster, tmp_path):
+    code = tmp_path / "code"
+    code.mkdir()
+    (code / "program.py").write_text(BLOCKING_PROGRAM)
+    (code / "job.yaml").write_text("{name: blocks, program: 'program:build', micro_batch_size: 8, shards: 2}")
+    gate = tmp_path / "gate"
+    gate.touch()
+    job = muster.submit(code, params={"gate": str(gate)}, ranks=TWO, steps=50, limits={"step": 2})
+    eventually(lambda: muster.client.job(job)["is_stalled"], 300)
+    gate.unlink()
+    ended = muster.client.wait(job, 300)
+    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    assert [row["outcome"] for row in lived(muster, job)] == ["HANG", "FINISHED"]
+    assert ended["stalled_seconds"] > 20
+    assert "load (program.py" in evidence(muster, job)[0]
+
+
 @pytest.mark.endurance
 def test_long_evaluation_is_not_a_hang(muster: Muster) -> None:
     job = muster.submit(params={"fault": "long"}, epochs=2, evaluate_every=4, limits={"step": 2})

@@ -45,6 +45,7 @@ from workers.common.wire.reports import (
     Restored,
     Result,
     Standby,
+    Stuck,
 )
 from workers.host.outbox import Outbox
 from workers.numerics.anomalies import Anomaly
@@ -83,6 +84,9 @@ class FakeHost:
     features: frozenset[str] = frozenset(Feature)
     devices: tuple[int, ...] | None = None
     health: Health | None = None
+    stuck: Stuck | None = None
+    is_blocked: bool = False
+    """Whether the rank keeps its group from completing a step."""
 
     def __post_init__(self) -> None:
         self.mesh_position = self.order.work.mesh_position
@@ -125,6 +129,7 @@ class FakeHost:
             release=self.release,
             devices=self.devices,
             health=self.health,
+            stuck=self.stuck,
         )
 
 
@@ -425,6 +430,8 @@ class World:
             )
 
     def _train(self, plan: Plan, group: list[FakeHost]) -> None:
+        if any(host.is_blocked for host in group):
+            return
         total = group[0].order.work.steps or 0
         for _ in range(self.random.choice((0, 0, 1, 1, 2))):
             step = group[0].rank.step

@@ -38,6 +38,8 @@ STACK_TIMEOUT_SECONDS = 2.0
 # Size limits for the reported stack and output tail.
 MAX_STACK_CHARACTERS = 6000
 MAX_OUTPUT_CHARACTERS = 1000
+THREAD_STATES_AFTER_SECONDS = 5.0
+"""The inactivity after which every sample includes the threads' states. A rank may have hundreds of threads."""
 CLOCK_NANOSLEEP = 115 if platform.machine() == "aarch64" else 230
 """The number of the system call behind `time.sleep`. Waits for locks, queues and sockets use other calls."""
 
@@ -72,13 +74,15 @@ class HangWatcher:
         step = report.applied
         device_wait = 0
         progress = None
+        page_counters = (0, 0)
         if report.state in IN_STEPS:
             page = self._process.folder / "phase"
             phase, step, counter = read_page(page)
             # A generation's first steps may take longer, and a script may do anything within a step.
             if report.step_seconds and not self._is_script:
                 progress = counter
-            phase, device_wait = _find_computation(page, phase, counter)
+            page_counters = (counter, read_device_wait(page))
+            phase, device_wait = _find_computation(phase, *page_counters)
         state = tree.state
         # Any activity may wait for the disk or the data, and a replacement would too.
         if names_disk(report.trouble) or names_data(report.trouble):
@@ -90,26 +94,30 @@ class HangWatcher:
                 state = "D"
         now = time.monotonic()
         sample = ProcessSample(now, state, tree.cpu_seconds, phase, step, is_compiling, device_wait, progress)
+        sample = replace(sample, page_counters=page_counters)
         self._history = add_sample(self._history, self._add_signs_of_progress(sample, tree.pids))
         self._step_seconds = report.step_seconds or self._step_seconds
         found = detect_hang(self._history, self._step_seconds, self._patience)
         if _get_diagnosis(found) != _get_diagnosis(self._stuck):
-            if found is not None and found.how != "waiting":
+            if found is not None and (found.how != "waiting" or found.is_deadlocked):
                 found = self._with_evidence(found)
             self._stuck = found
         return self._stuck
 
     def _add_signs_of_progress(self, sample: ProcessSample, pids: Sequence[int]) -> ProcessSample:
-        """Add what the early timeout needs to tell a long pause from a hang."""
-        has_early_timeout = sample.progress is not None and sample.phase in EARLY_ACTIVITIES
-        if not has_early_timeout or not pids:
+        """Add what the early timeout and the deadlock timeout need to tell a long pause from a hang."""
+        if sample.phase is Activity.IDLE or not pids:
             return sample
-        is_overdue = self._history is not None and self._history.pauses.current > self._step_seconds
+        has_early_timeout = sample.progress is not None and sample.phase in EARLY_ACTIVITIES
+        needs_threads = False
+        if (history := self._history) is not None:
+            is_overdue = has_early_timeout and history.pauses.current > self._step_seconds
+            needs_threads = is_overdue or sample.at - history.inactivity.since > THREAD_STATES_AFTER_SECONDS
         return replace(
             sample,
-            thread_states=_read_thread_states(pids if is_overdue else ()),
+            thread_states=_read_thread_states(pids if needs_threads else ()),
             counters=read_process_counters(pids),
-            is_sleeping=sample.phase is Activity.FETCH and _is_sleeping(pids[0]),
+            is_sleeping=has_early_timeout and sample.phase is Activity.FETCH and _is_sleeping(pids[0]),
         )
 
     def _with_evidence(self, stuck: Stuck) -> Stuck:
@@ -119,8 +127,8 @@ class HangWatcher:
         return msgspec.structs.replace(stuck, stack=stack)
 
 
-def _get_diagnosis(stuck: Stuck | None) -> tuple[str, int, bool, bool] | None:
-    return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain, stuck.is_early)
+def _get_diagnosis(stuck: Stuck | None) -> tuple[str, int, bool, bool, bool] | None:
+    return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain, stuck.is_early, stuck.is_deadlocked)
 
 
 def sample_process(pid: int) -> ProcessTree | None:
@@ -167,12 +175,11 @@ def _is_sleeping(pid: int) -> bool:
     return False
 
 
-def _find_computation(page: Path, phase: Activity, counter: int) -> tuple[Activity, int]:
+def _find_computation(phase: Activity, counter: int, device_wait: int) -> tuple[Activity, int]:
     """Return the activity, and the number of a token or a device wait within it that has the timeout of a pass."""
     if phase is Activity.ROLLOUT:
         return Activity.COMPUTE, counter
-    device_wait = read_device_wait(page) if phase in BLAMELESS_ACTIVITIES else 0
-    return Activity.COMPUTE if device_wait else phase, device_wait
+    return (Activity.COMPUTE, device_wait) if device_wait and phase in BLAMELESS_ACTIVITIES else (phase, 0)
 
 
 def _read_thread_states(pids: Iterable[int]) -> frozenset[str]:

@@ -6,6 +6,8 @@ A rank that is waiting for its peers is not at fault. Its wait is evidence again
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+import msgspec
+
 from workers.common.storage.retrying import names_data
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import RankReport, Stuck
@@ -30,6 +32,12 @@ STARVED_CORES = 0.5
 """A rank with a runnable thread that gets less CPU time than this is waiting for a core."""
 MIN_MOVED_BYTES = 1 << 20
 """I/O and changes of resident memory that count as progress. Reports, log lines and timers stay below this."""
+DEADLOCK_SHARE = 10.0
+"""The deadlock timeout, for a rank that shows no sign of work, as a multiple of `limits.step`."""
+WORK_WINDOW_SECONDS = 30.0
+WORK_CPU_SECONDS = 0.6
+WORK_BYTES = 256 << 10
+"""The CPU time or the data that counts as work within one window. Threads that only poll stay below both."""
 IDLE_SHARES = {
     Activity.FETCH: 0.5,
     Activity.COMPUTE: 1 / 6,
@@ -83,11 +91,12 @@ class ProcessSample:
     progress: int | None = None
     """The rank's progress counter. None disables the early timeout."""
     thread_states: frozenset[str] = frozenset()
-    """The states of all threads in the process tree. Read only during a pause that is longer than a typical step."""
+    """The states of all threads in the process tree. Read only during a long pause."""
     counters: ProcessCounters = ProcessCounters()
-    """Read only where the early timeout applies."""
     is_sleeping: bool = False
     """Whether the training thread is in a sleep call, which ends by itself. Read only while it loads data."""
+    page_counters: tuple[int, int] = (0, 0)
+    """The progress counter and the sequence number of the device wait, in any activity and kind of job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +108,19 @@ class Pauses:
     """The longest pause that has ended, by activity."""
     counters: ProcessCounters = ProcessCounters()
     """Their values at the start of the current pause."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inactivity:
+    """The time for which a rank has shown no sign of work."""
+
+    since: float
+    window: ProcessSample
+    """The first sample of the current window."""
+    is_starved: bool = True
+    """Whether the rank has been runnable throughout the window."""
+    longest: Mapping[Activity, float] = field(default_factory=dict)
+    """The longest inactivity that has ended, in seconds, by activity."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +138,7 @@ class SampleHistory:
     compiled: float
     """The time of the latest operator compilation in the current activity, or else `entered`."""
     pauses: Pauses
+    inactivity: Inactivity
 
 
 def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHistory:
@@ -123,7 +146,8 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     stopped = sample.at if sample.state == "T" else None
     if before is None or sample.at - before.last.at > MAX_SAMPLE_GAP_SECONDS:
         pauses = Pauses(0.0, {} if before is None else before.pauses.longest, sample.counters)
-        return SampleHistory(sample, sample.at, sample, stopped, sample.at, pauses)
+        inactivity = Inactivity(sample.at, sample, longest={} if before is None else before.inactivity.longest)
+        return SampleHistory(sample, sample.at, sample, stopped, sample.at, pauses, inactivity)
     if stopped is not None and before.stopped is not None:
         stopped = before.stopped
     last = before.last
@@ -133,7 +157,32 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     entered = sample.at if has_moved or sample.state == "D" else before.entered
     compiled = sample.at if sample.is_compiling else max(entered, before.compiled)
     pauses = _update_pauses(before.pauses, last, sample, has_restarted=compiled > before.compiled)
-    return SampleHistory(sample, entered, sample if is_alive else before.last_active, stopped, compiled, pauses)
+    inactivity = _update_inactivity(before.inactivity, last, sample, has_moved=has_moved)
+    last_active = sample if is_alive else before.last_active
+    return SampleHistory(sample, entered, last_active, stopped, compiled, pauses, inactivity)
+
+
+def _update_inactivity(
+    before: Inactivity, last: ProcessSample, sample: ProcessSample, *, has_moved: bool
+) -> Inactivity:
+    """End the inactivity if the rank works, or waits for a disk or a core. Otherwise extend it."""
+    is_window_over = sample.at - before.window.at >= WORK_WINDOW_SECONDS
+    is_starved = before.is_starved and sample.state == "R"
+    has_advanced = has_moved or sample.page_counters != last.page_counters or sample.is_compiling
+    waits_for_node = "D" in {sample.state, *sample.thread_states} or (is_starved and is_window_over)
+    if has_advanced or waits_for_node or _has_worked(before.window, sample):
+        longest = max(last.at - before.since, before.longest.get(last.phase, 0.0))
+        return Inactivity(sample.at, sample, longest={**before.longest, last.phase: longest})
+    return replace(before, window=sample, is_starved=True) if is_window_over else replace(before, is_starved=is_starved)
+
+
+def _has_worked(before: ProcessSample, now: ProcessSample) -> bool:
+    """Return whether the process tree has computed, done I/O or received data into its memory."""
+    cpu_seconds = now.cpu - before.cpu
+    moved_bytes = now.counters.io_bytes - before.counters.io_bytes
+    if cpu_seconds > 0:  # the kernel also enlarges a blocked process, when it merges pages into huge pages
+        moved_bytes += max(0, now.counters.resident_bytes - before.counters.resident_bytes)
+    return cpu_seconds >= WORK_CPU_SECONDS or moved_bytes >= WORK_BYTES
 
 
 def _update_pauses(pauses: Pauses, last: ProcessSample, sample: ProcessSample, *, has_restarted: bool) -> Pauses:
@@ -167,7 +216,36 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
-    return _check_activity_timeouts(history, usual, patience) or _check_early_timeout(history, usual, patience)
+    stuck = _check_activity_timeouts(history, usual, patience)
+    if not _is_deadlocked(history, usual, patience):
+        return stuck or _check_early_timeout(history, usual, patience) or _check_inactivity(history, usual, patience)
+    sample = history.last
+    how = "waiting" if sample.phase in BLAMELESS_ACTIVITIES else "idle"
+    stuck = stuck or Stuck(how, sample.phase.name.lower(), sample.step, sample.at - history.inactivity.since)
+    return msgspec.structs.replace(stuck, how=how, is_deadlocked=True)
+
+
+def _check_inactivity(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
+    """Return evidence of a stall in a long activity, whose idle timeout a polling thread or process keeps restarting.
+
+    It shows the job as stalled, and blames no rank.
+    """
+    sample = history.last
+    if sample.phase not in (Activity.COMPILE, Activity.EVALUATE):
+        return None
+    seconds = sample.at - history.inactivity.since
+    limit = max(IDLE_SHARES[sample.phase] * patience, MAX_USUAL_STEPS * usual)
+    return Stuck("idle", sample.phase.name.lower(), sample.step, seconds, is_early=True) if seconds >= limit else None
+
+
+def _is_deadlocked(history: SampleHistory, usual: float, patience: float) -> bool:
+    """Return whether the deadlock timeout has expired. A save without a sign of work waits for the storage."""
+    phase = history.last.phase
+    if history.stopped is not None or phase in (Activity.IDLE, Activity.SAVE):
+        return False
+    longest = history.inactivity.longest.get(phase, 0.0)
+    limit = max(DEADLOCK_SHARE * patience, MAX_USUAL_STEPS * usual, PAUSE_MARGIN * longest)
+    return history.last.at - history.inactivity.since >= limit
 
 
 def _check_early_timeout(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
@@ -179,6 +257,7 @@ def _check_early_timeout(history: SampleHistory, usual: float, patience: float) 
     if sample.phase in (Activity.SEND, Activity.GATHER):
         how = "waiting"
         seconds = sample.at - history.entered
+        limit -= usual  # the wait began only after this rank's own work in the step
     elif sample.phase in EARLY_ACTIVITIES:
         how = _classify_stall(history, patience)
         seconds = history.pauses.current

@@ -1,17 +1,23 @@
-"""Hang detection: distinguishing a hung rank from a stall that affects most ranks.
+"""Hang detection: distinguishing a hung rank from a stall that affects most ranks, and a stall from a deadlock.
 
 The decision rests on evidence from the rank's own host. If the host is unresponsive, the rank counts as hung only while
 its peers wait for it.
 """
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
+
+import msgspec
 
 from service.control.state.job import Generation
 from service.control.state.observation import Reporting, Seen, Starting
-from workers.common.messages.reason import NOTHING, Reason
-from workers.common.wire.reports import Stuck
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.wire.reports import HostReport, Stuck
 
 HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_busy", "silent": "hangs_silent"}
+LONG_PHASES = ("compile", "evaluate")
+"""The activities in which early evidence only shows a stall. The step time does not predict their duration."""
+MIN_DEVICE_UTILIZATION = 0.05
+"""The utilization from which an accelerator counts as working."""
 
 
 def find_hung_ranks(
@@ -42,12 +48,13 @@ def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -
     stalled, waits, silent = _classify_members(generation, members, seen)
     # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
-        return _blame_silent(silent, waits[0])
+        return _blame_silent(silent, waits)
     are_few = 2 * len(stalled) <= len(members)
+    is_deadlock = bool(waits) and _are_deadlocked(stalled, members, seen)
     has_witness = bool(waits) or len(members) == 1  # a single rank has no peer that could wait for it
     suspects = {}
     for number, stuck in stalled.items():
-        is_culprit = are_few or stuck.is_certain
+        is_culprit = are_few or stuck.is_certain or is_deadlock
         blocks_others = has_witness and is_culprit
         if stuck.how == "stopped" or blocks_others:
             suspects[number] = stuck
@@ -57,9 +64,9 @@ def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -
 def _find_early_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
     """A stall on several nodes probably has a shared cause, such as a data server, so it gets the full timeout."""
     stalled, waits, silent = _classify_members(generation, members, seen, includes_early=True)
-    if not waits:
+    if not waits or any(stuck.is_early and stuck.phase in LONG_PHASES for stuck in stalled.values()):
         return {}
-    suspects = stalled or _blame_silent(silent, waits[0])
+    suspects = stalled or _blame_silent(silent, waits)
     do_others_wait = len(stalled) + len(waits) + len(silent) == len(members)
     are_few = 2 * len(suspects) <= len(members)
     reports = seen.reports(suspects)
@@ -67,15 +74,56 @@ def _find_early_suspects(generation: Generation, members: Sequence[int], seen: S
     return suspects if do_others_wait and are_few and is_one_node else {}
 
 
-def _blame_silent(silent: Iterable[int], wait: Stuck) -> dict[int, Stuck]:
+def _blame_silent(silent: Iterable[int], waits: Mapping[int, Stuck]) -> dict[int, Stuck]:
+    wait = next(iter(waits.values()))
     return dict.fromkeys(silent, Stuck("silent", wait.phase, wait.step, wait.seconds))
 
 
-def describe_stall(generation: Generation, seen: Seen) -> Reason:
-    """Describe a stall of most members that no single rank explains; empty while training makes progress."""
-    stalled, _, _ = _classify_members(generation, generation.hosts, seen)
-    if 2 * len(stalled) <= len(generation.hosts):
-        return NOTHING
+def find_deadlocked_ranks(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
+    """Return the evidence for each member if all are deadlocked, so that only a restart can end the stall.
+
+    If some wait for the others, `find_hung_ranks` blames the latter instead, which preserves the state.
+    """
+    stalled, waits, _ = _classify_members(generation, members, seen)
+    stuck = stalled or waits
+    if len(stuck) < len(members) or not _are_deadlocked(stuck, members, seen):
+        return {}
+    return {number: msgspec.structs.replace(each, how="idle") for number, each in stuck.items()}
+
+
+def _are_deadlocked(stuck: Mapping[int, Stuck], members: Iterable[int], seen: Seen) -> bool:
+    """Return whether neither these ranks nor their devices work, and no member waits for the storage."""
+    if not all(each.is_deadlocked for each in stuck.values()):
+        return False
+    has_busy_device = any(_has_busy_device(report, seen) for report in seen.reports(stuck))
+    return not has_busy_device and not any(map(waits_for_storage, seen.reports(members)))
+
+
+def _has_busy_device(report: HostReport, seen: Seen) -> bool:
+    node = seen.nodes.get(report.node)
+    own = [device for device in (node.devices if node else ()) if device.index in (report.devices or ())]
+    return any((device.utilization or 0.0) >= MIN_DEVICE_UTILIZATION for device in own)
+
+
+def waits_for_storage(report: HostReport) -> bool:
+    """Return whether a rank reports unavailable storage or data. It trains without its scratch folder."""
+    return bool(report.rank.trouble) and kind_of(report.rank.trouble) != "scratch_unwritable"
+
+
+def find_stalled_ranks(generation: Generation, seen: Seen) -> dict[int, Stuck]:
+    """Return the evidence of each stalled or waiting member, in that order, if it shows that training has stalled.
+
+    It has if most members stall, if peers wait for a stalled member, or if all members wait.
+    """
+    stalled, waits, silent = _classify_members(generation, generation.hosts, seen, includes_early=True)
+    are_most_stalled = 2 * len(stalled) > len(generation.hosts)
+    # A closing generation whose ranks all wait is left to `limits.stop`.
+    do_all_wait = len(waits) + len(silent) == len(generation.hosts) and not generation.is_closing
+    return stalled | waits if are_most_stalled or (stalled and waits) or do_all_wait else {}
+
+
+def describe_stall(generation: Generation, stalled: Mapping[int, Stuck]) -> Reason:
+    """Describe the result of `find_stalled_ranks`."""
     number, first = next(iter(stalled.items()))
     if first.how == "stopped":
         return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(number), first))
@@ -84,10 +132,10 @@ def describe_stall(generation: Generation, seen: Seen) -> Reason:
 
 def _classify_members(
     generation: Generation, members: Iterable[int], seen: Seen, *, includes_early: bool = False
-) -> tuple[dict[int, Stuck], list[Stuck], list[int]]:
+) -> tuple[dict[int, Stuck], dict[int, Stuck], list[int]]:
     """Return the stalled members, the evidence of members that wait for peers, and the unresponsive hosts."""
     stalled: dict[int, Stuck] = {}
-    waits: list[Stuck] = []
+    waits: dict[int, Stuck] = {}
     silent = []
     for number in members:
         observed = seen.host(number)
@@ -106,7 +154,7 @@ def _classify_members(
         elif stuck.how != "stopped" and observed.report.rank.generation != generation.number:
             continue  # the evidence is from the previous generation
         elif stuck.how == "waiting":
-            waits.append(stuck)
+            waits[number] = stuck
         else:
             stalled[number] = stuck
     return stalled, waits, silent

@@ -1,11 +1,13 @@
 """Goodput accounting: stalls, redone steps, faults, rescales and throughput from a job's generations."""
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import pairwise
 
 from service.control.lifecycle.ending import PAUSED, SUSPENDED
+from service.control.state.idle_time import Moment, get_end, get_time, sum_stalled_seconds
 from service.control.state.job import Generation, GenerationSpeed
 from workers.common.messages.reason import kinds_in
 from workers.common.spec.model import FAILURES
@@ -16,6 +18,8 @@ JOINING = ("start", "import", "build", "probe")
 """The startup phases of a joining rank, during which the other ranks keep training."""
 EVICTION_CODES = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
 """Message codes of generations that end because of an eviction."""
+SHUTDOWN_SPREAD = timedelta(seconds=60)
+"""Evictions this long before a shutdown belong to it, because a batch system signals its nodes one after another."""
 MIN_STEPS_MEASURED = 5
 """Minimum number of steps for measuring a generation's throughput."""
 
@@ -27,13 +31,14 @@ class GoodputSummary:
     goodput: float | None
     """Fraction of the time since the first step that was spent on new steps that count.
 
-    Skipped and rolled back steps do not count. Pauses and suspensions are excluded from the time.
+    Skipped and rolled back steps do not count. The time excludes pauses, suspensions, and the time from a shutdown
+    of the service to the next step, such as the wait in a batch queue.
     """
     stalled: float
     """Total stall time in seconds."""
     steps_redone: int
     faults: int = 0
-    """Number of rank failures and evictions from which the job recovered."""
+    """Number of rank failures and evictions from which the job recovered. An orderly shutdown is neither."""
     rescales: int = 0
     """Number of rank count changes that no fault caused."""
 
@@ -45,30 +50,31 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime, kept_s
     if not lived or lived[0].live_at is None:
         return GoodputSummary(None, 0.0, 0)
     last = lived[-1]
-    stalled = 0.0
+    shutdowns = _list_shutdowns(generations)
+    stalled = sum(sum_stalled_seconds(item, until) for item in lived)
     redone = 0
     redone_seconds = 0.0
-    paused = 0.0
+    excluded = 0.0
     for before, after in pairwise(lived):
-        if before.outcome in (PAUSED, SUSPENDED):
-            paused += _gap_seconds(before, after)
-        else:
-            stalled += _gap_seconds(before, after)
+        lost, offline = _split_gap(before, after, shutdowns)
+        stalled += lost
+        excluded += offline
         repeated = (before.ended_step or 0) - (after.from_step or 0)
         if repeated > 0:
             speed = _measure_generation(after)
             redone += repeated
             if speed.steps > 0:
                 redone_seconds += repeated * (speed.seconds / speed.steps)
+    end = until
+    if last.outcome in ("FINISHED", PAUSED, SUSPENDED):
+        end = get_end(last, until)
+    elif (shutdown := _find_shutdown(shutdowns, last, until)) is not None:
+        end = shutdown
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
-    stalled_since = last.ended_at or last.parked_at or min(planned, default=None)
-    if last.outcome in (PAUSED, SUSPENDED) and last.ended_at is not None:
-        paused += (until - last.ended_at).total_seconds()
-    elif stalled_since is not None and last.outcome != "FINISHED":
-        stalled += max(0.0, (until - stalled_since).total_seconds())
-    end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
-    elapsed = (end - lived[0].live_at).total_seconds() - paused
+    if (stalled_since := last.ended_at or last.parked_at or min(planned, default=None)) is not None:
+        stalled += _subtract_stall(last, until, stalled_since, end)
+    elapsed = (end - lived[0].live_at).total_seconds() - excluded
     goodput = None if elapsed <= 0 else kept_share * min(1.0, max(0.0, 1 - (stalled + redone_seconds) / elapsed))
     faults, rescaled_at = find_disruptions(generations)
     return GoodputSummary(goodput, stalled, redone, faults, len(rescaled_at))
@@ -87,6 +93,9 @@ def compute_kept_share(generations: Iterable[Generation], step: int, discarded: 
 
 def find_disruptions(generations: Iterable[Generation]) -> tuple[int, tuple[datetime, ...]]:
     """Return the number of recovered faults, and the time of each rescale. Replacing a lost rank is not a rescale."""
+    generations = tuple(generations)
+    shutdowns = _list_shutdowns(generations)
+    before: Generation | None = None
     faults = 0
     rescaled_at: list[datetime] = []
     size = 0
@@ -98,7 +107,8 @@ def find_disruptions(generations: Iterable[Generation]) -> tuple[int, tuple[date
             if failure_causes:
                 faults += len(failure_causes)
             elif follows_fault and not is_counted:  # an eviction
-                faults += 1
+                faults += before is None or not _find_shutdown(shutdowns, before, item.planned_at + SHUTDOWN_SPREAD)
+            before = item
             is_counted = follows_fault and item.is_closing
             if not follows_fault:
                 if size not in (0, len(item.hosts)):
@@ -115,11 +125,11 @@ def measure_throughput(generations: Iterable[Generation], step: int, until: date
     for item in reversed(tuple(generations)):
         if item.live_at is None or item.from_step is None:
             continue
-        end = item.ended_at or item.parked_at or until
+        end = get_end(item, item.parked_at or until)
         steps = (step if item.ended_step is None else item.ended_step) - item.from_step
-        seconds = end - item.live_at
-        if steps >= MIN_STEPS_MEASURED and seconds.total_seconds() > 0:
-            return steps / seconds.total_seconds()
+        seconds = (end - item.live_at).total_seconds() - sum_stalled_seconds(item, end)
+        if steps >= MIN_STEPS_MEASURED and seconds > 0:
+            return steps / seconds
     return None
 
 
@@ -133,8 +143,9 @@ def _measure_generation(item: Generation) -> GenerationSpeed:
     steps = 0
     seconds = 0.0
     if item.ended_at is not None:
-        steps = (item.ended_step or 0) - (item.from_step or 0)
-        seconds = (item.ended_at - item.live_at).total_seconds()
+        end = get_end(item, item.ended_at)
+        seconds = max(0.0, (end - item.live_at).total_seconds() - sum_stalled_seconds(item, end))
+        steps = (item.ended_step or 0) - (item.from_step or 0) if seconds else 0
     stall = _sum_seconds(item, STALL) if item.is_in_place else 0.0
     start = _sum_seconds(item, JOINING)
     return GenerationSpeed(len(item.hosts), steps, seconds, stall, start, item.layout, frozenset(item.seconds))
@@ -144,9 +155,36 @@ def _sum_seconds(generation: Generation, phases: Iterable[str]) -> float:
     return sum(float(generation.seconds.get(name, 0.0)) for name in phases)
 
 
-def _gap_seconds(before: Generation, after: Generation) -> float:
-    """Return the seconds without a step between two generations that trained."""
+def _list_shutdowns(generations: Iterable[Generation]) -> list[datetime]:
+    """Return the times at which the job's service stopped, in order. A generation may go live during a shutdown."""
+    times = ((get_time(item, Moment.SHUTDOWN), item.live_at) for item in generations)
+    return sorted(max(time, live_at or time) for time, live_at in times if time is not None)
+
+
+def _find_shutdown(shutdowns: Sequence[datetime], generation: Generation, until: datetime) -> datetime | None:
+    """Return the first shutdown between a generation's first step and `until`, or None."""
+    assert generation.live_at is not None, "it trained"
+    index = bisect_left(shutdowns, generation.live_at)
+    return shutdowns[index] if index < len(shutdowns) and shutdowns[index] <= until else None
+
+
+def _split_gap(before: Generation, after: Generation, shutdowns: Sequence[datetime]) -> tuple[float, float]:
+    """Split the time without a step between two generations that trained into lost seconds and excluded ones."""
+    resumed = after.live_at
+    assert resumed is not None, "it trained"
+    if before.outcome in (PAUSED, SUSPENDED):
+        return 0.0, max(0.0, (resumed - get_end(before, resumed)).total_seconds())
+    since = before.ended_at or resumed
     if after.is_in_place:
-        return _sum_seconds(after, STALL)
-    assert after.live_at is not None, "it trained"
-    return 0.0 if before.ended_at is None else max(0.0, (after.live_at - before.ended_at).total_seconds())
+        since = resumed - timedelta(seconds=_sum_seconds(after, STALL))
+    end = _find_shutdown(shutdowns, before, resumed) or resumed
+    return _subtract_stall(before, resumed, since, end), (resumed - end).total_seconds()
+
+
+def _subtract_stall(generation: Generation, until: datetime, begin: datetime, end: datetime) -> float:
+    """Return the seconds from `begin` to `end` that the generation's own stalls do not include already."""
+    stall_end = get_time(generation, Moment.RECOVERY) or begin
+    if get_time(generation, Moment.STALL) is not None:
+        stall_end = get_end(generation, until)
+    overlap = min(max(0.0, (stall_end - begin).total_seconds()), sum_stalled_seconds(generation, until))
+    return max(0.0, (end - begin).total_seconds() - overlap)

@@ -4,11 +4,12 @@ The ranks save a checkpoint and release their hosts, so none of these repeats a 
 """
 
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, SUSPENDED, drain, paused_at
 from service.control.scheduling.claims import Offer
+from service.control.state.idle_time import Moment, get_time, set_time
 from service.control.state.job import Job, Json, Phase
 from workers.common.messages.reason import Reason
 
@@ -74,6 +75,20 @@ def exclude_downtime(draft: Draft) -> None:
     draft.update_hosts(replace(host, lost_at=host.lost_at or until) for host in draft.select_hosts(lost))
     if job.started_at is not None and lost >= draft.wanted_hosts():
         draft.job = replace(job, runtime=job.runtime_at(until), started_at=None)
+        _set_shutdown_time(draft, until)
+
+
+def record_shutdown(draft: Draft) -> None:
+    """Record an orderly shutdown of the service, so that the time until its next start does not lower the goodput."""
+    generation = draft.generation
+    is_affected = generation is not None and generation.outcome not in (PAUSED, SUSPENDED)
+    if is_affected and draft.job.ending in (None, Phase.WAITING) and draft.seen.is_shutting_down:
+        _set_shutdown_time(draft, draft.now)
+
+
+def _set_shutdown_time(draft: Draft, time: datetime) -> None:
+    if get_time(draft.live, Moment.SHUTDOWN) is None:
+        draft.generation = set_time(draft.live, Moment.SHUTDOWN, time)
 
 
 def is_out_of_time(draft: Draft) -> bool:

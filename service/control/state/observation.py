@@ -72,6 +72,8 @@ class Notice:
     by: datetime | None = None
     is_from_ray: bool = False
     """Whether Ray drains the node, as after a preemption notice."""
+    is_shutdown: bool = False
+    """Whether the whole service stops, as at the end of a batch allocation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +102,13 @@ class Seen:
     """The nodes that have been slow for long, and whose ranks the idle capacity can replace, with their times."""
     fits_new_workers: bool = False
     """Whether node autoscaling could run the job's minimum size on new workers alone."""
+    advanced_at: datetime | None = None
+    """When this controller last saw a member reach another step or state."""
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the service stops once its jobs have saved."""
+        return any(node.notice is not None and node.notice.is_shutdown for node in self.nodes.values())
 
     def host(self, number: int) -> HostSeen:
         """Return the last observation of a host."""

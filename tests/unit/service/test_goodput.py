@@ -1,10 +1,12 @@
 """Goodput accounting from a job's generations."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from service.control.lifecycle.goodput import GoodputSummary, compute_kept_share, measure_throughput, summarize_goodput
+from service.control.state.idle_time import Moment, end_stall, set_time
 from service.control.state.job import Generation, GenerationState
 from tests.builders import at, generation, live
 from workers.common.messages.reason import Reason, in_ranks
@@ -76,6 +78,49 @@ def test_pause_is_not_a_stall() -> None:
     generations = [ended(1, 0, 4, from_step=0, ended_step=40, outcome="PAUSED"), live(2, live_at=at(90), from_step=40)]
     assert summarize_goodput(generations, at(96)) == GoodputSummary(1.0, 0.0, 0)
     assert summarize_goodput(generations[:1], at(96)) == GoodputSummary(1.0, 0.0, 0)
+
+
+def stall(item, first, last=None):
+    item = set_time(item, Moment.STALL, at(first))
+    return item if last is None else end_stall(item, at(last))
+
+
+def test_stalls_add_up_and_do_not_lower_the_throughput():
+    item = stall(stall(live(), 10, 30), 50, 60)
+    assert summarize_goodput([item], at(100)) == GoodputSummary(pytest.approx(0.7), 30.0, 0)
+    assert summarize_goodput([stall(item, 80)], at(100)).stalled == 50
+    assert measure_throughput([item], 140, at(100)) == 2
+
+
+@pytest.mark.parametrize("recovery", [None, 40])
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_a_stall_that_ends_in_a_hang_counts_once(is_in_place, recovery):
+    """The survivors' `detect` phase begins at their last step."""
+    hung = replace(stall(live(), 10, recovery), ended_at=at(41 if is_in_place else 40), outcome="HANG")
+    after = live(2, live_at=at(41), is_in_place=is_in_place, seconds={"detect": 30.0, "form": 1.0})
+    assert summarize_goodput([hung, after], at(100)).stalled == 31
+
+
+def test_a_stall_before_a_pause_counts_until_the_pause():
+    paused = stall(ended(1, 0, 40, outcome="PAUSED"), 10)
+    assert summarize_goodput([paused], at(500)).goodput == 0.25
+    assert summarize_goodput([paused, live(2, live_at=at(500))], at(560)).goodput == pytest.approx(0.7)
+
+
+def test_a_shutdown_during_a_restart_ends_the_lost_time():
+    launch = set_time(generation(2, planned_at=at(11), outcome="RESCALE"), Moment.SHUTDOWN, at(20))
+    generations = [ended(1, 0, 10), launch]
+    assert summarize_goodput(generations, at(5000)).goodput == 0.5
+    assert summarize_goodput([*generations, live(3, live_at=at(5000))], at(5080)).goodput == pytest.approx(0.9)
+
+
+@pytest.mark.parametrize(("shutdown", "faults"), [(13, 0), (900, 1)])
+def test_a_node_that_leaves_just_before_the_shutdown_is_no_fault(shutdown, faults):
+    leaves = Reason.of("leaves", rank=1, why=Reason.of("node_told"))
+    smaller = ended(2, 11, shutdown + 1, outcome="RESCALE", planned_at=at(10), why=leaves, is_in_place=True)
+    restart = live(3, planned_at=at(5000), live_at=at(5010), why=leaves)
+    generations = [ended(1, 0, 11, outcome="RESCALE"), set_time(smaller, Moment.SHUTDOWN, at(shutdown)), restart]
+    assert summarize_goodput(generations, at(6000)).faults == faults
 
 
 def grown(number: int, hosts: tuple[int, ...], why: Reason, outcome: str = "RESCALE", cause: str = "") -> Generation:

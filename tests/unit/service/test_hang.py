@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from service.control.health.failure import find_causes, select_most_severe
-from service.control.health.hang import describe_stall
+from service.control.health.hang import describe_stall, find_stalled_ranks
 from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
@@ -42,10 +42,26 @@ def test_shared_stall_is_not_a_rank_hang(how: str) -> None:
     assert blamed(h1=stuck(1, how)) == {}, "the others have not even come to wait for it"
     long = {f"h{number}": stuck(number, how, is_certain=True) for number in GROUP.hosts}
     assert blamed(**long) == {}, "however long: killing them all would lose the state"
-    assert has_code(describe_stall(GROUP, Seen({1: long["h1"], 2: long["h2"]})), "standstill", phase="compute", step=7)
+    stalled = find_stalled_ranks(GROUP, Seen({1: long["h1"], 2: long["h2"]}))
+    assert has_code(describe_stall(GROUP, stalled), "standstill", phase="compute", step=7)
     alone = live(hosts=(1,))
     assert find_causes(alone, (1,), Seen({1: stuck(1, how)})) == {}
     assert set(find_causes(alone, (1,), Seen({1: long["h1"]}))) == {1}, "no peer will ever wait for this one"
+
+
+@pytest.mark.parametrize(
+    ("states", "is_stall"),
+    [
+        (("idle", "busy", None), True),
+        (("idle", "waiting", None), True),
+        (("waiting", "waiting", "waiting"), True),
+        (("idle", None, None), False),
+        (("waiting", "waiting", None), False),
+    ],
+)
+def test_waiting_for_a_rank_that_works_is_no_stall(states, is_stall):
+    hosts = {number: stuck(number, how) if how else report(number) for number, how in enumerate(states, 1)}
+    assert bool(find_stalled_ranks(GROUP, Seen(hosts))) == is_stall
 
 
 def test_two_stopped_ranks_are_both_hung() -> None:

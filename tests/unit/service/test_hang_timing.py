@@ -153,6 +153,12 @@ def test_a_hang_is_detected_within_90_seconds(name):
     assert detect(extras, has_progress=False, silent=silent)[1] > 170
 
 
+def test_the_own_work_of_a_waiting_peer_does_not_delay_the_detection():
+    """If a rank hangs in its first pass, its peers begin to wait almost a step later."""
+    extras = {(2, 2): [asleep(Activity.COMPUTE, HANG_SECONDS)]}
+    assert max(detect(extras, seed)[1] for seed in range(8)) <= 8 * 9 + REACTION_SECONDS + 3
+
+
 RAREST_PASS_SECONDS = PASS_SECONDS * math.exp(0.5 * NormalDist().inv_cdf(1 - 0.01 / (1024 * 500_000 * 4)))
 """With sigma 0.5, one in a hundred runs of 1,024 ranks and 500,000 steps has a longer pass."""
 DELAYS = {
@@ -162,6 +168,7 @@ DELAYS = {
     "a recompilation": {(2, 2): [Span(Activity.COMPILE, 900)]},
     "operator compilation": {(2, 2): [Span(Activity.COMPUTE, 900, is_compiling=True)]},
     "a slow checkpoint": {(2, 2): [asleep(Activity.SAVE, 500)]},
+    "an evaluation with little CPU time": {(2, 2): [Span(Activity.EVALUATE, 500, cores=0.01)]},
     "a long evaluation": {(2, 2): [Span(Activity.EVALUATE, 900)]},
     "a loader thread that waits for a disk": {(2, 2): [asleep(Activity.FETCH, 160, "SD")]},
     "a thread that downloads a file at 20 KB/s": {(2, 2): [asleep(Activity.FETCH, 160, io_per_second=20e3)]},

@@ -153,8 +153,8 @@ def test_insufficient_capacity_stays_free_for_other_jobs() -> None:
     assert offers_for(claims, capacity(a=4))["other"].nodes == ()
 
 
-def standing(number: int) -> HostSeen:
-    stuck = Stuck("idle", "compute", 7, 20.0, stack=f"stack {number}")
+def standing(number: int, how: str = "idle") -> HostSeen:
+    stuck = Stuck(how, "compute", 7, 20.0, stack=f"stack {number}")
     return Reporting(msgspec.structs.replace(report(number).report, stuck=stuck))
 
 
@@ -167,6 +167,18 @@ def test_deadlocked_ranks_are_terminated_with_their_stacks() -> None:
     found = "\n".join(event.text for event in then.events if event.kind == "EVIDENCE")
     assert "stack 1" in found
     assert "stack 2" in found
+
+
+@pytest.mark.parametrize(
+    ("states", "limits", "is_ended"),
+    [(["idle"], {}, True), (["busy"], {}, False), (["busy"], {"step": 30}, True), (["idle", "busy"], {}, True)],
+)
+def test_cpu_time_is_a_sign_of_work_only_for_a_single_rank_with_the_default_timeout(states, limits, is_ended):
+    stuck = {number: standing(number, how) for number, how in enumerate(states, 1)}
+    first = turn(running(spec={"limits": limits}), stuck, current=live(hosts=tuple(stuck)))
+    assert first.job.phase is Phase.RUNNING
+    then = turn(first.job, stuck, now=61, current=first.generation)
+    assert (then.job.phase is Phase.DRAINING) == is_ended
 
 
 def test_script_command_is_parsed_and_the_rank_count_is_fixed() -> None:

@@ -14,7 +14,7 @@ from tests.eventually import eventually
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.reports import RankReport, Stuck
 from workers.host import hang_evidence
-from workers.host.hang_rules import ProcessSample, SampleHistory, add_sample, detect_hang
+from workers.host.hang_rules import ProcessCounters, ProcessSample, SampleHistory, add_sample, detect_hang
 from workers.host.output import Output
 
 PATIENCE = 60.0
@@ -103,6 +103,68 @@ def test_progressing_rank_is_never_suspected() -> None:
     assert judged(looks) is None
 
 
+def find_deadlock_time(phase, change=lambda at: {}, usual=USUAL, step_timeout=PATIENCE):
+    """Return after how many seconds a rank counts as deadlocked, or None. `change` sets the fields of each sample."""
+    history = None
+    for at in range(0, 4000, 2):
+        fields = {"state": "S", "cpu": 0.0, "phase": phase, "step": 7} | change(at)
+        history = add_sample(history, ProcessSample(at, **fields))
+        if (found := detect_hang(history, usual, step_timeout)) is not None and found.is_deadlocked:
+            assert found.how == ("waiting" if phase is Activity.SEND else "idle")
+            return at
+    return None
+
+
+@pytest.mark.parametrize("phase", [Activity.FETCH, Activity.COMPUTE, Activity.EVALUATE, Activity.SEND])
+def test_a_rank_without_a_sign_of_work_is_deadlocked_after_ten_minutes(phase):
+    assert find_deadlock_time(phase) == 600
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda at: {"cpu": at / 100, "state": "S" if at % 20 else "R", "counters": ProcessCounters(1000 * at, 0, at)},
+        lambda at: {"counters": ProcessCounters(resident_bytes=at // 100 << 21)},
+    ],
+    ids=["threads that poll", "huge pages"],
+)
+def test_background_activity_does_not_hide_a_deadlock(change):
+    assert find_deadlock_time(Activity.EVALUATE, change) == 600
+
+
+def test_a_blocked_callback_is_a_stall_although_a_child_process_polls():
+    samples = [ProcessSample(at, "S" if at % 10 else "R", at / 1000, Activity.EVALUATE, 7) for at in range(121)]
+    assert judged(samples[:-1]) is None
+    assert judged(samples).is_early
+
+
+WORK = {
+    "CPU time": lambda at: {"cpu": at / 20},
+    "bursts of CPU time": lambda at: {"cpu": at // 500},
+    "I/O": lambda at: {"counters": ProcessCounters(20_000 * at)},
+    "a download into memory": lambda at: {"cpu": at / 1000, "counters": ProcessCounters(0, 20_000 * at)},
+    "passes": lambda at: {"page_counters": (at // 500, 0)},
+    "waits for the device": lambda at: {"page_counters": (0, at // 500)},
+    "operator compilation": lambda at: {"is_compiling": True},
+    "a thread that waits for a disk": lambda at: {"thread_states": frozenset("SD")},
+    "a wait for a core": lambda at: {"state": "R"},
+    "a save": lambda at: {"phase": Activity.SAVE},
+    "a wait for the storage": lambda at: {"phase": Activity.IDLE},
+    "SIGSTOP": lambda at: {"state": "T"},
+}
+
+
+@pytest.mark.parametrize("name", WORK)
+def test_work_and_waits_for_the_node_are_no_deadlock(name):
+    assert find_deadlock_time(Activity.EVALUATE, WORK[name]) is None
+
+
+def test_the_deadlock_timeout_follows_the_spec_the_step_time_and_earlier_pauses():
+    assert find_deadlock_time(Activity.FETCH, step_timeout=300) == 3000
+    assert find_deadlock_time(Activity.FETCH, usual=100) == 2000
+    assert find_deadlock_time(Activity.FETCH, lambda at: {"step": int(at > 400)}) == 402 + 4 * 400
+
+
 @pytest.fixture
 def page(tmp_path):
     return ActivityPage(tmp_path / "phase")
@@ -121,6 +183,7 @@ def watch(tmp_path, monkeypatch, request):
         report = RankReport("training", step_seconds=step_seconds)
         tree = hang_evidence.ProcessTree("S", 0, frozenset(), pids)
         *_, stuck = (watcher.sample(report, tree, is_compiling=False) for _ in range(seconds))
+        sample.latest = stuck
         return stuck and (stuck.how, stuck.phase)
 
     return sample
@@ -228,6 +291,17 @@ def test_progress_of_a_real_process_restarts_the_early_timeout(page, watch, chil
     assert watch(40, 9, child.pids) is None
     child.run(f"{line}; print(flush=True)")
     assert (watch(40, 9, child.pids) is None) == is_progress
+
+
+@pytest.mark.parametrize("watch", ["script", "program"], indirect=True)
+def test_the_io_of_a_real_process_restarts_the_deadlock_timeout(page, watch, child):
+    page.enter(Activity.COMPILE, 7)
+    watch(500, pids=child.pids)
+    child.run("open(os.devnull, 'wb').write(data); print(flush=True)")
+    watch(500, pids=child.pids)
+    assert not watch.latest.is_deadlocked
+    watch(1500, pids=child.pids)
+    assert watch.latest.is_deadlocked
 
 
 @pytest.mark.parametrize(

@@ -399,8 +399,9 @@ class Limits(Section):
     """Hang timeout, in seconds, for a rank that makes no progress while its peers wait. If the rank uses no CPU time,
     half of it applies to data loading and a sixth to computation. It is multiplied by 10 for a checkpoint save, and by
     60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps, except that a node which
-    makes no progress at all gets the unscaled value or 8 steps, whichever is longer. The unscaled value also limits the
-    state transfer of a live layout change.
+    makes no progress at all gets the unscaled value or 8 steps, whichever is longer. A job whose ranks are all
+    deadlocked restarts after 10 times the value; a single-rank job only with the default. The unscaled value also
+    limits the state transfer of a live layout change.
     """
     stop: Timeout = 120
     """Shutdown timeout, in seconds: the time allowed for leaving ranks to finish the checkpoint in progress."""

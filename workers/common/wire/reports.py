@@ -249,6 +249,8 @@ class Stuck(msgspec.Struct, frozen=True):
     """The stacks of its threads, and the last lines it wrote."""
     is_early: bool = False
     """Whether only the early timeout has expired (workers/host/hang_rules.py)."""
+    is_deadlocked: bool = False
+    """Whether the rank has shown no sign of work for the deadlock timeout. Hosts up to 0.6.0 do not report it."""
 
 
 class Health(msgspec.Struct, frozen=True):
