@@ -18,6 +18,7 @@ from rich.live import Live
 from api.cli.render import (
     PAUSED,
     REWARD_METRICS,
+    STALLED,
     SUSPENDED,
     batch_size_lines,
     continuation_lines,
@@ -38,6 +39,7 @@ from api.cli.render import (
     select_metric_columns,
     select_ownership_columns,
     source_row,
+    stack_lines,
     table,
 )
 from api.cli.shell import (
@@ -80,13 +82,15 @@ CSV_PAGE_POINTS = 50_000
 CSV_PAGE_ROLLOUTS = 100
 LOADERS = {"hf": "transformers", "peft": "peft"}
 """The library that loads each export format."""
+DERIVED_PHASES = {PAUSED: ("WAITING",), SUSPENDED: ("WAITING",), STALLED: ("RUNNING", "REGROUPING")}
+"""The displayed phases for which the API has no filter, and the phases in which it reports such jobs."""
 
 
 @subcommand(app, "ls", hidden=True)
 @command
 def jobs(
     phase: Annotated[
-        list[str] | None, typer.Option(help="filter by phase, such as running, paused or suspended; repeatable")
+        list[str] | None, typer.Option(help="filter by phase, such as running, stalled or paused; repeatable")
     ] = None,
     label: Annotated[list[str] | None, typer.Option(help="filter by label, NAME or NAME=VALUE; repeatable")] = None,
     text: Annotated[str, typer.Option(help="filter by a substring of the name, id, reason or note")] = "",
@@ -110,8 +114,8 @@ def jobs(
     if mine and owner is not None:
         raise ValueError(f"--mine cannot be combined with --owner {owner}; remove one")
     phases = [item.upper() for item in phase or ()]
-    derived = {PAUSED, SUSPENDED}.intersection(phases)  # the API has no filter for these
-    wanted = ["WAITING" if item in derived else item for item in phases]
+    derived = DERIVED_PHASES.keys() & phases
+    wanted = [each for item in phases for each in DERIVED_PHASES.get(item, (item,))]
     count = sys.maxsize if derived else limit
     client = connect()
     owner = client.whoami()["name"] if mine else owner
@@ -161,6 +165,9 @@ def status(job: Job, as_json: AsJson = False) -> None:
     show([rank_row(row) for row in (*ranks, *joining)], f"rank{partition_columns} micro_batches memory pid node state")
     for advice in hints:
         out.print(f"performance hint: {advice['text']}")
+    if current.get("is_stalled"):
+        for text in stack_lines(read_events(client, job)):
+            out.print(f"\n{text}", highlight=False, soft_wrap=True)
 
 
 def _read_new_part(client: Client, job: str, part: Any) -> list[Any]:

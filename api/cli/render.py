@@ -21,6 +21,7 @@ STALE_SECONDS = 10.0
 """Age after which a job's status is flagged as stale."""
 PAUSED = "PAUSED"
 SUSPENDED = "SUSPENDED"
+STALLED = "STALLED"
 OWNERSHIP = ("owner", "team", "priority")
 """Job fields that older servers omit."""
 # The node labels that Muster detects.
@@ -326,7 +327,9 @@ def log_line(row: Json) -> str:
 
 
 def display_phase(job: Json) -> str:
-    """Return the phase to display. The API reports paused and suspended jobs as WAITING."""
+    """Return the phase to display. The API has no phases for stalled, paused and suspended jobs."""
+    if job.get("is_stalled"):
+        return STALLED
     if job["phase"] != "WAITING":
         return str(job["phase"])
     if job.get("desired_paused"):
@@ -524,7 +527,7 @@ def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
         lines.append(warning)
     elif job.get("seconds_left") is not None:
         lines.append(f"{job['steps_per_second']:.3g} steps/s  {format_duration(job.get('seconds_left'))} left")
-    if job["goodput"] is not None and job["generation"] > 1:
+    if job["goodput"] is not None and (job["generation"] > 1 or job["stalled_seconds"]):
         lines.append(
             f"{_format_fault_counts(job)}  goodput {job['goodput']:.1%}  stalled {job['stalled_seconds']:.2f} s"
         )
@@ -547,6 +550,17 @@ def continuation_lines(job: Json) -> list[str]:
     if not job.get("continuation") or job["continuation_parts"]["kind"] == "stop_undecided":
         return []
     return [sanitize(job["continuation"] if job["phase"] == "WAITING" else f"warning: {job['continuation']}")]
+
+
+def stack_lines(events: Sequence[Json]) -> list[str]:
+    """Return the stack traces that were recorded during a job's current stall."""
+    lines: list[str] = []
+    for event in events:
+        if event["kind"] in ("TROUBLE_OVER", "RUNNING"):
+            lines = []
+        elif event["kind"] == "EVIDENCE":
+            lines.append(sanitize(event["text"]))
+    return lines
 
 
 def batch_size_lines(events: Sequence[Json]) -> list[str]:

@@ -19,6 +19,7 @@ from tests.eventually import eventually
 from tests.unit.api.test_branches import create_parent
 from tests.unit.api.test_diagnosis import train
 from tests.unit.api.test_elastic_scripts import ELASTIC, PLAIN, start
+from tests.unit.api.test_job_status import stall, update
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_non_finite_metrics import store_metrics
 from tests.unit.api.test_profiles import end, running
@@ -160,6 +161,21 @@ def test_a_paused_job_is_shown_as_paused(tabs, tmp_path):
             expect(page.locator(".pill")).to_have_text("paused")
         page.get_by_role("button", name="Resume").click()
         expect(page.locator(".pill")).to_have_text("waiting")
+
+
+@pytest.mark.parametrize(("locale", "state"), [("en", "stalled"), ("zh-CN", "已停滞")], ids=["en", "zh"])
+def test_a_stalled_job_is_shown_as_stalled_with_its_stacks(tabs, tmp_path, locale, state):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url, locale)
+        job = running(bench)
+        stall(bench, job)
+        for path in ("/", f"/jobs/{job}"):
+            page.goto(url + path)
+            expect(page.locator(".pill")).to_have_text(state)
+        expect(page.locator("#stall pre")).to_have_text(["load (program.py:12)"])
+        expect(page.locator("#stall pre")).to_be_visible()
+        update(bench, job, trouble="")
+        expect(page.locator("#stall")).to_be_hidden()
 
 
 def test_an_early_stop_and_the_best_checkpoint_are_shown(tabs, tmp_path):

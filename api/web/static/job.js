@@ -50,11 +50,23 @@ function showFailure() {
     el("details", { open: !isOwn }, el("summary", {}, words.traceback), el("pre", {}, traceback)));
 }
 
+/** Keep the stack traces that the events have recorded since the job last trained. */
+function collectStacks(events) {
+  for (const { kind, text, text_parts: parts } of events) {
+    if (["TROUBLE_OVER", "RUNNING"].includes(kind)) byId("stacks").replaceChildren();
+    if (kind !== "EVIDENCE") continue;
+    const [title, ...stack] = translateMessage(text, parts).split("\n");
+    byId("stacks").append(el("details", { open: !byId("stacks").childElementCount }, el("summary", {}, title), el("pre", { tabindex: "0" }, stack.join("\n"))));
+  }
+}
+
 function show(found) {
   job = found;
   document.title = `${job.name} · ${words[statusOf(job)]} · Muster`;
   patch(byId("name"), [job.name, " ", statusBadge(job)]);
   patch(byId("reason"), [translateMessage(job.reason, job.reason_parts)]);
+  byId("reason").classList.toggle("caution", job.is_stalled);
+  byId("stall").hidden = !job.is_stalled || !byId("stacks").childElementCount;
   showActions(byId("actions"), job, { path, hasCheckpoint, show, latest: () => job, followReplays });
   offerLayouts(job);
   showSummary(job, drills);
@@ -140,6 +152,7 @@ async function refreshDetails() {
   const [events, ranks, newcomers, checkpoints] = await Promise.all([fetchEvents(), ...parts.map((part) => request(`${path}/${part}`))]);
   append(byId("events"), events.map(eventOf), MAX_EVENTS);
   readScriptEvents(events);
+  collectStacks(events);
   anomalies.push(...markAnomalies(events));
   lastEventId = events.at(-1)?.id ?? lastEventId;
   hasAllEvents = events.length < MAX_EVENTS;

@@ -141,7 +141,7 @@ function headerCell({ title, sort, className }) {
 }
 
 function showControls() {
-  const phases = PHASES.map((phase) => chip("phase", phase, phase === "WAITING" ? words.waiting_or_paused : words[phase]));
+  const phases = PHASES.map((phase) => chip("phase", phase, { WAITING: words.waiting_or_paused, RUNNING: words.running_or_stalled }[phase] ?? words[phase]));
   patch(byId("phases"), [chip("phase", "", words.all, !valuesOf("phase").length), ...phases]);
   const removable = (key, value, label) => viewButton(key, value, `${label} ×`, { "aria-label": fill(words.table_remove_filter, { label }) });
   patch(byId("labels"), [...valuesOf("label").map((label) => removable("label", label, label)), ...valuesOf("sweep").map((sweep) => removable("sweep", "", sweep))]);

@@ -79,8 +79,9 @@ export function el(name, properties = {}, ...children) {
   return made;
 }
 
-/** Return the status to display. The API reports paused and suspended jobs as WAITING. */
+/** Return the status to display. The API reports paused and suspended jobs as WAITING, and stalled ones as RUNNING. */
 export function statusOf(job) {
+  if (job.is_stalled) return "STALLED";
   if (job.phase !== "WAITING") return job.phase;
   return job.desired_paused ? "PAUSED" : job.is_suspended ? "SUSPENDED" : "WAITING";
 }

@@ -9,10 +9,14 @@ from api.cli.follow import follow_drill
 from api.cli.render import job_text
 from api.client import Client
 from service.control.decide import Decision
+from service.control.state.idle_time import Moment, set_time
 from service.control.state.job import Event
 from tests.builders import at, live
+from tests.unit.api import test_job_ownership
 from tests.unit.api.test_profiles import running
 from workers.common.messages.reason import Reason
+
+muster = test_job_ownership.muster
 
 
 def update(bench, job, generation=None, events=(), **changes):
@@ -38,6 +42,28 @@ def test_a_stalled_job_shows_the_cause_instead_of_a_throughput(bench):
     assert cause in job_text(stalled)
     after = update(bench, job, trouble="")
     assert (after["reason"], after["seconds_left"]) == (before["reason"], 40)
+
+
+def stall(bench, job):
+    """Let a running job stall for the second time, after half of its 10 s."""
+    cause = Reason.of("standstill", phase="fetch", step=21)
+    why = Reason.of("stalled_rank", rank=0, phase="fetch", step=21)
+    old, new = (Reason.of("evidence", why=why, seen=f"    load (program.py:{line})") for line in (3, 12))
+    events = (Event("EVIDENCE", old), Event("TROUBLE_OVER", Reason.of("trouble_over")))
+    events += (Event("TROUBLE", cause), Event("EVIDENCE", new))
+    update(bench, job, set_time(live(), Moment.STALL, at(5)), events, trouble=cause, step=20, steps_total=100)
+
+
+def test_the_cli_lists_a_stalled_job_and_prints_its_current_stacks(bench, muster):
+    job = running(bench)
+    assert job not in muster("jobs", "--phase", "stalled")
+    stall(bench, job)
+    for phase in ("stalled", "running"):
+        assert "STALLED" in muster("jobs", "--phase", phase)
+    status = muster("status", job)
+    assert all(text in status for text in ("STALLED", "goodput 50.0%", "program.py:12"))
+    assert "program.py:3" not in status
+    assert bench.user.get(f"/v1/jobs/{job}").json()["phase"] == "RUNNING"
 
 
 def test_a_job_that_waits_for_lost_ranks_has_no_throughput(bench):
