@@ -99,8 +99,10 @@ def test_a_waiting_rank_keeps_the_state_when_most_ranks_deadlock(run):
     job.block("idle", "idle", "waiting")
     assert job.read()["phase"] == "RUNNING"
     job.report("idle", "idle", "waiting", is_deadlocked=True)
-    job.report()
+    events = job.list_events("TROUBLE")
     advance_until(run, "RUNNING")
+    assert not job.read()["is_stalled"], "the survivor's host has not withdrawn its evidence yet"
+    assert job.list_events("TROUBLE") == events
     first, second = job.queries.generations("mine")[:2]
     assert (first["outcome"], second["hosts"], second["is_in_place"]) == ("HANG", [3], True)
 

@@ -35,12 +35,20 @@ FRAME = re.compile(r"^ +\S+ \(.+:\d+\)$", re.MULTILINE)
 def track_stall(draft: Draft, reports: list[RankReport]) -> None:
     """Record the start and the end of a stall, and report what blocks the ranks."""
     stalled = find_stalled_ranks(draft.live, draft.seen)
+    if _is_earlier_wait(draft, stalled):
+        stalled = {}
     _record_stall(draft, _find_stall_start(draft, stalled))
     if stalled and find_hung_ranks(draft.live, draft.live.hosts, draft.seen, draft.live.hosts):
         return  # the failure has events of its own
     _report_blockage(draft, reports, stalled)
     if stalled:
         _record_stacks(draft, stalled)
+
+
+def _is_earlier_wait(draft: Draft, stalled: Mapping[int, Stuck]) -> bool:
+    """Return whether the hosts still report the wait for a rank that this generation has excluded."""
+    age = (draft.now - (draft.live.live_at or draft.now)).total_seconds()
+    return all(stuck.how == "waiting" and stuck.seconds > age for stuck in stalled.values())
 
 
 def _find_stall_start(draft: Draft, stalled: Mapping[int, Stuck]) -> datetime | None:
