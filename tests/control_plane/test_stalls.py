@@ -101,7 +101,8 @@ def test_a_waiting_rank_keeps_the_state_when_most_ranks_deadlock(run):
     job.report("idle", "idle", "waiting", is_deadlocked=True)
     events = job.list_events("TROUBLE")
     advance_until(run, "RUNNING")
-    assert not job.read()["is_stalled"], "the survivor's host has not withdrawn its evidence yet"
+    status = job.read()  # the survivor's host has not withdrawn its evidence yet
+    assert (status["faults"], status["is_stalled"], job.list_events("DRAINING")) == (1, False, [])
     assert job.list_events("TROUBLE") == events
     first, second = job.queries.generations("mine")[:2]
     assert (first["outcome"], second["hosts"], second["is_in_place"]) == ("HANG", [3], True)

@@ -85,7 +85,8 @@ def find_deadlocked_ranks(generation: Generation, members: Sequence[int], seen: 
     If some wait for the others, `find_hung_ranks` blames the latter instead, which preserves the state.
     """
     stalled, waits, _ = _classify_members(generation, members, seen)
-    stuck = stalled or waits
+    has_lost_member = len(members) < len(generation.hosts)  # that ends the survivors' wait
+    stuck = stalled if stalled or has_lost_member else waits
     if len(stuck) < len(members) or not _are_deadlocked(stuck, members, seen):
         return {}
     return {number: msgspec.structs.replace(each, how="idle") for number, each in stuck.items()}

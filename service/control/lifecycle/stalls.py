@@ -113,6 +113,8 @@ def _record_stacks(draft: Draft, stalled: Mapping[int, Stuck]) -> None:
 def fail_if_deadlocked(draft: Draft) -> bool:
     """Fail the generation if all its ranks are deadlocked. Return whether they are."""
     live = draft.live
+    if not is_stalled(live):  # any evidence is from the previous generation
+        return False
     members = [number for number in live.hosts if number in draft.wanted_hosts()]
     # The only rank's timeout is a documented multiple of a `limits.step` that the user sets (`Stuck.is_certain`).
     if len(members) == 1 and not has_default_timeout(draft.job):
