@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from service import presence
-from service.install import launch_home
+from service.install import launch_home, lifetime
 from service.install.allocation import Allocation
 from service.install.local_folder import creating_local_folder
 from service.settings import Settings
@@ -139,6 +139,14 @@ def test_the_databases_of_a_later_release_are_refused_unchanged(schema, home):
         ended = CliRunner().invoke(app, words)
         assert (ended.exit_code, has_code(ended.output, "database_newer", version=NEXT)) == (3, True), ended.output
     assert read_saved_files(home) == before
+
+
+def test_a_job_of_a_later_release_with_the_same_schema_is_refused(home, monkeypatch):
+    """No host of this release may train it, so it would wait through every allocation."""
+    monkeypatch.setattr(lifetime, "start_attached", lambda *_: pytest.fail("the service starts"))
+    execute(home, MAIN, "UPDATE jobs SET rank_release = '99.0.0'")
+    ended = CliRunner().invoke(app, ["launch", "--home", str(home), "--", *LAUNCHED])
+    assert (ended.exit_code, has_code(ended.output, "launch_release_older", trained="99.0.0")) == (3, True)
 
 
 def test_the_settings_of_a_later_release_are_refused(home):

@@ -29,6 +29,7 @@ from service.settings import Settings, read_token
 from service.store.references import JobFiles
 from workers.common.errors import StorageError
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.release import RELEASE, parse_release
 
 POLL_SECONDS = 1.0
 JOIN_SECONDS = 300.0
@@ -97,8 +98,8 @@ def _run_job(node: Node, words: Sequence[str], news: Announcement) -> tuple[int,
     job = _choose_job(records, jobs, words)
     if job is not None and job.phase.is_terminal:
         return _describe_end(job, launch_home.load_state(settings, job.id).continuation, home)
-    if job is not None and launch_home.load_state(settings, job.id).job.desired_paused:
-        return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(home))
+    if job is not None and (why := _explain_refusal(launch_home.load_state(settings, job.id), home)):
+        return REFUSED, why
     wanted = _build_record(records, job, words, home)
     head = Head(node, settings, None if job is None else job.id, load_progress(home))
     _begin_allocation(head, wanted)
@@ -112,6 +113,14 @@ def _run_job(node: Node, words: Sequence[str], news: Announcement) -> tuple[int,
             _require_own_home(head)
             node.stop_gracefully()
     return _end_allocation(head)
+
+
+def _explain_refusal(state: launch_home.JobState, home: Path) -> Reason:
+    """Return why an unfinished job would only wait in this allocation, or NOTHING."""
+    job = state.job
+    if parse_release(job.rank_release) > parse_release(RELEASE):
+        return Reason.of("launch_release_older", job=job.id, trained=job.rank_release, release=RELEASE)
+    return Reason.of("launch_job_paused", job=job.id, folder=str(home)) if job.desired_paused else NOTHING
 
 
 def _choose_job(records: Sequence[Record], jobs: dict[str, JobFiles], words: Sequence[str]) -> JobFiles | None:
