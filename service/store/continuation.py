@@ -9,7 +9,6 @@ from service.control.state.continuation import (
     Continuation,
     LatestCheckpoint,
     ResumeDecision,
-    ScriptRun,
     find_continuation,
 )
 from service.control.state.job import TRAINS, Phase
@@ -41,8 +40,8 @@ DECISIONS = (
     .limit(MAX_DECISIONS)
 )
 HAS_TRAINED = t.generations.c.ended_step > t.generations.c.from_step
-RUNS = (
-    sa.select(t.generations.c.from_step, t.generations.c.ended_step)
+FROM_STEPS = (
+    sa.select(t.generations.c.from_step)
     .where(t.generations.c.job == OF, ~t.generations.c.is_closing, HAS_TRAINED)
     .order_by(t.generations.c.number.desc())
     .limit(2)
@@ -77,8 +76,8 @@ def load_continuation(connection: Connection, job: str) -> Continuation:
         return find_continuation(spec, row["step"], checkpoint)
     events = connection.execute(DECISIONS, parameters).mappings()
     decisions = [ResumeDecision(event["kind"] == "RERUN", message_from(event, "text"), event["at"]) for event in events]
-    runs = [ScriptRun(*run) for run in connection.execute(RUNS, parameters)]
-    return find_continuation(spec, row["step"], checkpoint, decisions, runs)
+    from_steps = connection.scalars(FROM_STEPS, parameters).all()
+    return find_continuation(spec, row["step"], checkpoint, decisions, from_steps)
 
 
 def describe_continuation(connection: Connection, status: dict[str, Any]) -> Reason:

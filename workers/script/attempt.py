@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from workers.common.messages.compact import compact, expand
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import folder
 from workers.common.storage.loading import Loaded
@@ -18,6 +19,7 @@ from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Record, Restored
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS, retry_write
+from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
 
 Result = TypeVar("Result")
 MAX_TIMES = 20
@@ -66,7 +68,14 @@ class Attempt:
     """Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox."""
     has_announced_rerun: bool = False
     """Whether this rank's latest event is a RERUN."""
+    has_begun_training: bool = False
+    """Whether `step` is the script's real position."""
+    has_moved_start: bool = False
+    """Whether the script asks for other steps than in its first attempt."""
+    keeper: CheckpointKeeper | None = None
     _announced: str = ""
+    _own_checkpoints: Reason = NOTHING
+    """What the latest RERUN event has said about the script's own checkpoints."""
 
     def __post_init__(self) -> None:
         self.step = 0 if self.reruns else self.start.step
@@ -95,15 +104,44 @@ class Attempt:
         """Whether it is known in advance that the starting checkpoint is not used."""
         return self.work.resume == "script" or self.saved_resume.reruns
 
-    def announce(self, text: str, *, reruns: bool) -> None:
+    def announce(self, text: str, *, reruns: bool, is_stopping: bool = False) -> None:
         """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
-        if self.rank == 0 and text != self._announced:
+        if self.rank != 0:
+            return
+        own = self._describe_own_checkpoints(is_stopping=is_stopping) if reruns else NOTHING
+        if (text, own) != (self._announced, self._own_checkpoints):
             self._announced = text
+            self._own_checkpoints = own
             self.has_announced_rerun = reruns
-            kind = "rerun" if reruns else "resume"
-            reason = expand(text)
-            self.channel.record(Record(kind, self.plan.generation, self.step, str(reason), 0.0, reason.parts))
-            self.channel.flush()
+            reason = Reason.of("rerun_and_own", decision=expand(text), own=own) if own else expand(text)
+            self.record_text("rerun" if reruns else "resume", reason)
+
+    def record_text(self, kind: str, reason: Reason) -> None:
+        """Send a record that has the text of an event."""
+        self.channel.record(Record(kind, self.plan.generation, self.step, str(reason), 0.0, reason.parts))
+        self.channel.flush()
+
+    def _describe_own_checkpoints(self, *, is_stopping: bool) -> Reason:
+        """Say whether the script saves and loads checkpoints itself, and what a rerun does with them."""
+        keeper = self.keeper
+        if keeper is None:
+            return NOTHING
+        stops_unsaved = is_stopping and not keeper.has_saved()
+        if keeper.loaded is not None and stops_unsaved:
+            return Reason.of("own_checkpoint_unchanged")
+        if keeper.loaded is not None or self.has_moved_start:
+            return Reason.of("own_checkpoint_loaded")
+        if stops_unsaved and not keeper.has_earlier_checkpoints:
+            return Reason.of("own_checkpoints_none")
+        rule = Reason.of("own_checkpoints_rule", folder=KEPT_FOLDER)
+        has_trained = self.has_begun_training or (is_stopping and not stops_unsaved)
+        is_ignored = has_trained and keeper.has_earlier_checkpoints
+        return Reason.of("own_checkpoints_ignored", rule=rule) if is_ignored else rule
+
+    def _update_rerun(self, *, is_stopping: bool = False) -> None:
+        """Repeat a RERUN event if more is known about the script's own checkpoints."""
+        if self.has_announced_rerun:
+            self.announce(self._announced, reruns=True, is_stopping=is_stopping)
 
     def announce_own_loop(self) -> None:
         """Warn that a script trains without any of Muster's hooks. A hook that follows retracts the warning."""
@@ -123,10 +161,11 @@ class Attempt:
         return f"{folder(self.work.job)}/{kind}/{self.plan.generation}-{rank}"
 
     def prepare_stop(self) -> None:
-        """With an object store, upload the working directory, and tell the other ranks that this one may exit."""
+        """Report whether a rerun has checkpoints of its own. With an object store, upload the working directory."""
+        self._update_rerun(is_stopping=True)
         if self.storage.is_remote:
             self.persist_files()
-            self.storage.put(self.name_marker("stopped", self.rank), b"")
+            self.storage.put(self.name_marker("stopped", self.rank), b"")  # the other ranks wait for this
 
     def report_stopped(self) -> None:
         """Wait for the plan that closes this generation, and report an orderly stop."""
@@ -158,6 +197,7 @@ class Attempt:
         """Set the step from which the script resumed, for the next report."""
         self.step = step
         self.entered = step
+        self.has_begun_training = True
 
     def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report progress. Metrics differ between ranks, so only rank 0 records them."""
@@ -165,7 +205,13 @@ class Attempt:
         if step > self.step and self._reported_at is not None:
             self._step_times.append((now - self._reported_at) / (step - self.step))
         self.step = max(self.step, step)
+        is_first = self._reported_at is None
         self._reported_at = now
+        self.has_begun_training = True
+        if self.keeper is not None:
+            self.keeper.observe_step()
+        if is_first and not self.has_hooks:
+            self._update_rerun()
         generation = self.plan.generation
         if self.rank == 0:
             records = [Record("reading", generation, step, name, value) for name, value in metrics.items()]

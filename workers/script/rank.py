@@ -44,7 +44,7 @@ from workers.script.rendezvous import Rendezvous
 from workers.script.start_checkpoint import load_start
 from workers.script.tokenizing import run_tokenization
 from workers.script.training import Stopped, Training
-from workers.script.workspace import open_workspace
+from workers.script.workspace import guard_checkpoints, open_workspace
 from workers.snapshot.secret_references import SECRET_REFERENCES
 from workers.snapshot.streams import OPEN_STREAMS
 
@@ -140,6 +140,8 @@ def _join_generation(
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     OPEN_STREAMS.install()
+    if not is_tokenizing(work.script):
+        guard_checkpoints(attempt, files)
     if training.wants_state:
         sys.addaudithook(files.observe_event)
     return _run(attempt, folder, training, rendezvous, output, preemption)
@@ -178,6 +180,7 @@ def _handle_plan(newer: Plan, attempt: Attempt, training: Training) -> None:
     if training.is_under_way or attempt.handles_notice():
         return
     if not attempt.storage.is_remote:
+        attempt.prepare_stop()
         _exit_stopped(newer, attempt)
     threading.Thread(target=_upload_and_exit, args=(newer, attempt, training), name="stop", daemon=True).start()
 
@@ -221,6 +224,8 @@ def _run(
         return _fail(attempt.channel, failure)
     weights, checkpoint = training.finish()
     _finalize_script()
+    if attempt.keeper is not None:
+        attempt.keeper.finish()
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
     return 0

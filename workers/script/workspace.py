@@ -1,10 +1,12 @@
 """A plain script's working directory: a folder in the shared storage, or a node's mirror of an object store."""
 
+import os
+import sys
 import threading
 import time
 from pathlib import Path
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.workspace import StoredWorkspace
 from workers.data.mirror import Mirror
@@ -12,6 +14,8 @@ from workers.script.attempt import Attempt
 from workers.script.rank_environment import list_nodes
 from workers.script.snapshots import resume_folder
 from workers.snapshot.files import FileTracker
+from workers.snapshot.keeping import CheckpointKeeper
+from workers.snapshot.saves import SavedFile
 
 DEFAULT_UPLOAD_SECONDS = 60.0
 """The upload interval of a job without time-based checkpoints."""
@@ -35,6 +39,22 @@ def open_workspace(attempt: Attempt) -> tuple[Path, FileTracker]:
     if is_first:
         threading.Thread(target=_upload_periodically, args=(attempt,), name="workspace", daemon=True).start()
     return mirror.files, files
+
+
+def guard_checkpoints(attempt: Attempt, files: FileTracker) -> None:
+    """Keep the script's checkpoints of earlier attempts from now on, until this attempt has passed them."""
+    pid = os.getpid()
+    noted = set()
+
+    def warn(reason: Reason) -> None:
+        os.write(2, f"Muster: {reason}\n".encode(errors="replace"))  # the script may be inside a write to sys.stderr
+        if os.getpid() == pid and kind_of(reason) not in noted:
+            noted.add(kind_of(reason))
+            attempt.record_text("note", reason)
+
+    run = SavedFile("", attempt.plan.generation, attempt.rank, len(attempt.plan.members), attempt.start.step, 0)
+    attempt.keeper = CheckpointKeeper(files, run, attempt, warn)
+    sys.addaudithook(attempt.keeper.observe_event)
 
 
 def _upload_periodically(attempt: Attempt) -> None:

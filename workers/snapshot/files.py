@@ -49,17 +49,20 @@ class FileTracker:
     """The file accesses of one rank. `store` holds the journals and retained versions of all ranks."""
 
     def __init__(self, workdir: Path, store: Path, rank: int) -> None:
-        self._workdir = f"{workdir.resolve()}/"
-        self._store = store.resolve()
+        self.workdir = workdir.resolve()
+        self._workdir = f"{self.workdir}/"
+        self.store = store.resolve()
         self._pid = os.getpid()
-        self._journal = self._store / f"journal-{rank}"
-        self._store.mkdir(parents=True, exist_ok=True)
+        self._journal = self.store / f"journal-{rank}"
+        self.store.mkdir(parents=True, exist_ok=True)
         self._suffix = "/".join(["", *self._workdir.split("/")[-3:]])
         """The end of the working directory's path, /JOB/files/, which is the same on every node."""
         self._own_entries = [(self._relocate(path), call, flag) for path, call, flag in _read_journal(self._journal)]
-        journals = self._store.glob("journal-*")
+        journals = self.store.glob("journal-*")
         earlier = {self._relocate(path) for journal in journals for path, _, _ in _read_journal(journal)}
-        self._stale = {path: stamp for path in earlier if (stamp := _stamp(path))}
+        self._stale = {path: stamp for path in earlier if (stamp := read_stamp(path))}
+        self.earlier_files = tuple(self._stale)
+        """The files that earlier attempts wrote during or after a training call."""
         self._written: dict[str, bool] = {}
         """Whether each file was last written by a rename."""
         self._destroyed: set[str] = set()
@@ -71,7 +74,7 @@ class FileTracker:
         self.call = -1
         """The index of the latest training call. Files written before the first one are inputs, not outputs."""
         self._opened: set[str] = set()
-        self.first_values = FirstValues(self._store / f"first-values-{rank}")
+        self.first_values = FirstValues(self.store / f"first-values-{rank}")
         self._prefix_counts: Counter[str] = Counter()
         self.untracked = ""
         """The first renamed directory or new link, which a rollback cannot reproduce."""
@@ -100,7 +103,7 @@ class FileTracker:
         """Handle an audit event; see `sys.addaudithook`."""
         if event not in EVENTS:
             return
-        if os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
+        if os.getpid() != self._pid or self.is_suspended:
             return
         target = args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0]
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
@@ -118,7 +121,7 @@ class FileTracker:
         if not isinstance(target, str | bytes | os.PathLike):
             return ""
         path = os.path.abspath(os.fsdecode(target))  # noqa: PTH100 - resolve() would cost system calls for each sample
-        is_internal = path.startswith((f"{self._store.parent}/", "/proc/", "/dev/"))
+        is_internal = path.startswith((f"{self.store.parent}/", "/proc/", "/dev/"))
         if is_internal and not path.startswith(self._workdir):
             return ""
         return "" if "__pycache__" in path else path
@@ -127,7 +130,7 @@ class FileTracker:
         if flags & os.O_TRUNC:
             self._destroyed.add(path)
             self._stale.pop(path, None)
-        elif not flags & os.O_WRONLY and (stamp := self._stale.get(path)) and stamp == _stamp(path):
+        elif not flags & os.O_WRONLY and (stamp := self._stale.get(path)) and stamp == read_stamp(path):
             self.stale_read = self.stale_read or path.removeprefix(self._workdir)
         is_write = event in ("open", "os.rename") and flags & (os.O_WRONLY | os.O_RDWR)
         if not is_write or threading.current_thread().name not in WRITER_THREADS:
@@ -141,16 +144,22 @@ class FileTracker:
         if is_first:
             accumulates = bool(flags & os.O_APPEND or NUMBERED_CHECKPOINT.search(path))
             with self._journal.open("a") as journal:
-                journal.write("\n" + json.dumps([path, self.call, accumulates and not _stamp(path)]))
+                journal.write("\n" + json.dumps([path, self.call, accumulates and not read_stamp(path)]))
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
         """Ignore this thread's file accesses within the context."""
+        was_suspended = self.is_suspended
         self._local.is_suspended = True
         try:
             yield
         finally:
-            self._local.is_suspended = False
+            self._local.is_suspended = was_suspended
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether this thread's file accesses are Muster's own."""
+        return getattr(self._local, "is_suspended", False)
 
     def capture(self, streams: Iterable[Any], *, is_permanent: bool) -> tuple[Version, ...]:
         """Retain the current version of each written file. `streams`: files that the script holds open."""
@@ -160,7 +169,7 @@ class FileTracker:
                 self._written.setdefault(path, False)
             for path, is_renamed in list(self._written.items()):
                 known = self._versions.get(path)
-                stamp = _stamp(path)
+                stamp = read_stamp(path)
                 if stamp is None:
                     del self._written[path]
                     if known is not None:
@@ -181,14 +190,14 @@ class FileTracker:
         name = uuid.uuid4().hex
         if is_renamed:
             with contextlib.suppress(OSError):  # another file system, or one without hard links
-                os.link(path, self._store / name)
+                os.link(path, self.store / name)
                 return Version(path, *stamp, name, is_link=True)
         if stamp[0] > MAX_COPY_BYTES:
             return Version(path, *stamp)
         try:
-            copy = Path(shutil.copy2(path, self._store / name)).stat()
+            copy = Path(shutil.copy2(path, self.store / name)).stat()
         except OSError:
-            (self._store / name).unlink(missing_ok=True)
+            (self.store / name).unlink(missing_ok=True)
             raise
         return Version(path, copy.st_size, copy.st_mtime_ns, name)
 
@@ -200,12 +209,12 @@ class FileTracker:
         self._recent.append(names)
         if len(self._recent) > RETAINED_SNAPSHOTS:
             for name in self._recent.popleft().difference(self._permanent, *self._recent):
-                (self._store / name).unlink(missing_ok=True)
+                (self.store / name).unlink(missing_ok=True)
 
     def find_lost(self, versions: Sequence[Version]) -> str:
         """Return the name of a file that needs a rollback but has no intact version, or ""."""
         for version in versions:
-            is_changed = version.size >= 0 and _stamp(version.path) != (version.size, version.mtime_ns)
+            is_changed = version.size >= 0 and read_stamp(version.path) != (version.size, version.mtime_ns)
             if is_changed and self._owns(version.path) and not self._is_retained(version):
                 return version.path.removeprefix(self._workdir)
         return ""
@@ -215,7 +224,7 @@ class FileTracker:
         return path.startswith(self._workdir) or not self._destroyed.isdisjoint([path, *map(str, Path(path).parents)])
 
     def _is_retained(self, version: Version) -> bool:
-        stamp = _stamp(str(self._store / version.retained))
+        stamp = read_stamp(str(self.store / version.retained))
         if stamp is None:
             return False
         size, mtime_ns = stamp
@@ -246,8 +255,8 @@ class FileTracker:
         self._written[version.path] = version.is_link
         self._permanent.add(version.retained)
         if self._is_retained(version) and (self._owns(version.path) or not path.exists()):
-            _put_back(self._store / version.retained, version)
-        if _stamp(version.path) == (version.size, version.mtime_ns):
+            _put_back(self.store / version.retained, version)
+        if read_stamp(version.path) == (version.size, version.mtime_ns):
             self._stale.pop(version.path, None)
 
     def _discard_newer(self) -> None:
@@ -274,7 +283,7 @@ def _put_back(source: Path, version: Version) -> None:
     os.utime(path, ns=(version.mtime_ns, version.mtime_ns))
 
 
-def _stamp(path: str) -> tuple[int, int] | None:
+def read_stamp(path: str) -> tuple[int, int] | None:
     """Return the size and modification time of a regular file."""
     try:
         status = Path(path).stat()

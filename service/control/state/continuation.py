@@ -12,8 +12,12 @@ from enum import Enum
 from workers.common.messages.reason import NOTHING, Reason, get_argument, kind_of, kinds_in
 from workers.common.spec.model import JobSpec
 
-OWN_RESUME_CODES = frozenset({"heard_resume_reads_own_output", "heard_resume_other_request"})
-"""Causes of a rerun which show that the script resumes itself."""
+OWN_RESUME_CODES = frozenset(
+    {"heard_resume_reads_own_output", "heard_resume_other_request", "own_checkpoint_loaded", "own_checkpoint_unchanged"}
+)
+"""Parts of a decision which show that the script resumes itself."""
+UNHOOKED_CODES = frozenset({"heard_resume_own_loop", "heard_resume_requested"})
+"""Causes of a rerun with which no run starts from Muster's checkpoint."""
 FUTURE_RERUN_REMEDIES = {"heard_resume_reruns": "remedy_force_resume", "heard_resume_reruns_call": "remedy_elastic"}
 """Decisions that apply only to later checkpoints, and that `resume: muster` overrides."""
 
@@ -47,14 +51,6 @@ class ResumeDecision:
 
 
 @dataclass(frozen=True, slots=True)
-class ScriptRun:
-    """One generation in which a script has trained."""
-
-    from_step: int
-    ended_step: int | None
-
-
-@dataclass(frozen=True, slots=True)
 class Continuation:
     """Where a job's next start continues."""
 
@@ -64,7 +60,10 @@ class Continuation:
     reached_step: int
     """The highest step that the job has completed."""
     keeps_progress: bool | None
-    """Whether the start is beyond step 0. None if only the script's next start can show that."""
+    """Whether the start is beyond step 0, or for a script's own checkpoint, beyond the previous start.
+
+    None if only the script's next start can show that.
+    """
     is_script: bool = False
     is_rerun: bool = False
     """Whether Muster's checkpoints are not used, including one that a stop would save."""
@@ -93,7 +92,7 @@ class Continuation:
             case Source.OUTPUT:
                 return Reason.of("continues_from_output")
             case Source.SCRIPT:
-                return Reason.of("continues_from_own")
+                return Reason.of("continues_from_own" if self.keeps_progress else "continues_from_same_own")
             case Source.BEGINNING:
                 return Reason.of("continues_as_rerun" if self.is_rerun else "continues_without_checkpoint")
         if self.step is None:
@@ -112,9 +111,9 @@ def find_continuation(
     reached_step: int,
     checkpoint: LatestCheckpoint | None,
     decisions: Sequence[ResumeDecision] = (),
-    runs: Sequence[ScriptRun] = (),
+    from_steps: Sequence[int] = (),
 ) -> Continuation:
-    """Return where a job continues. `decisions` and `runs` are a script's latest ones, newest first."""
+    """Return where a job continues. `decisions` and `from_steps` are of a script's latest runs, newest first."""
     if spec.is_tokenizing:
         return Continuation(Source.OUTPUT, None, reached_step, keeps_progress=reached_step > 0)
     resumed = _continue_from_checkpoint(spec, reached_step, checkpoint)
@@ -126,13 +125,15 @@ def find_continuation(
     if rerun is None and spec.resume != "script":
         return replace(resumed, is_script=True, is_undecided=not decisions and checkpoint is None)
     text = Reason.of("heard_resume_requested") if rerun is None else rerun.text
+    resumes_itself = _resumes_itself(spec, text, from_steps)
+    is_stuck = "own_checkpoint_unchanged" in kinds_in(text)
+    text = get_argument(text, "decision") or text
     remedy = FUTURE_RERUN_REMEDIES.get(kind_of(text))
-    resumes_itself = _resumes_itself(text, runs)
     return Continuation(
         Source.SCRIPT if resumes_itself else Source.BEGINNING,
         None if resumes_itself else 0,
         reached_step,
-        keeps_progress=resumes_itself,
+        keeps_progress=resumes_itself and not is_stuck,
         is_script=True,
         is_rerun=True,
         why=NOTHING if resumes_itself else get_argument(text, "why") or text,
@@ -155,21 +156,23 @@ def _find_rerun(checkpoint: LatestCheckpoint | None, decisions: Sequence[ResumeD
     """Return the decision because of which the next start does not use the latest checkpoint, if any."""
     if decisions and decisions[0].reruns:
         return decisions[0]
-    for decision in decisions if checkpoint is not None else ():
+    if checkpoint is None:
+        return None
+    for decision in decisions:
         if decision.reruns:  # a later RESUMABLE event applies only to checkpoints that do not exist yet
             return decision
-        if checkpoint is not None and decision.recorded_at <= checkpoint.recorded_at:
+        if decision.recorded_at <= checkpoint.recorded_at:
             break
     return None
 
 
-def _resumes_itself(decision: Reason, runs: Sequence[ScriptRun]) -> bool | None:
-    """Return whether a script that is rerun loads its own checkpoint, or None if no restart has shown that yet."""
-    if kinds_in(decision) & OWN_RESUME_CODES:
+def _resumes_itself(spec: JobSpec, decision: Reason, from_steps: Sequence[int]) -> bool | None:
+    """Return whether a script that is rerun loads its own checkpoint, or None if only a restart can show that."""
+    codes = kinds_in(decision)
+    has_restarted = len(from_steps) > 1
+    has_printed_later_steps = has_restarted and from_steps[0] > from_steps[1] and bool(codes & UNHOOKED_CODES)
+    if codes & OWN_RESUME_CODES or has_printed_later_steps:
         return True
-    if len(runs) < 2:
-        return None
-    has_hooks = "heard_resume_own_loop" not in kinds_in(decision)
-    if runs[0].from_step > 0:  # with hooks, this is a start from Muster's checkpoint
-        return None if has_hooks else True
-    return False
+    may_save_elsewhere = spec.resume == "script" and not has_restarted
+    has_nothing_to_load = "own_checkpoints_none" in codes and not may_save_elsewhere
+    return False if has_nothing_to_load or "own_checkpoints_ignored" in codes else None

@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.control.state.continuation import LatestCheckpoint, ResumeDecision, ScriptRun, Source, find_continuation
+from service.control.state.continuation import LatestCheckpoint, ResumeDecision, Source, find_continuation
 from tests.builders import at, job
 from tests.messages import has_code
 from tests.unit.service.test_scripts import script
@@ -23,33 +23,40 @@ SINK = decision("left_alone", "sink", 1)
 OWN_LOOP = decision("left_alone", "own_loop", 20)
 READS_OWN = decision("left_alone", "reads_own_output", 20)
 REFUSED_AT_RESTART = [decision("resumes", "", 21), decision("rerunning", "file_lost", 20), RESUMES]
-FIRST = ScriptRun(0, 45)
+
+
+def with_own(base, code):
+    own = Reason.of(code, rule="", folder="")
+    return ResumeDecision(True, Reason.of("rerun_and_own", decision=base.text, own=own), base.recorded_at)
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "decisions", "runs", "expected"),
+    ("checkpoint", "decisions", "from_steps", "expected"),
     [
-        (SAVED, [RESUMES], [FIRST], (Source.CHECKPOINT, 40, True, 40)),
-        (None, [], [FIRST], (Source.BEGINNING, 0, False, None)),
-        (SAVED, [DROPOUT], [FIRST], (Source.BEGINNING, 0, None, 40)),
-        (SAVED, [SINK], [FIRST], (Source.BEGINNING, 0, None, None)),
-        (SAVED, [SINK], [FIRST, FIRST], (Source.BEGINNING, 0, False, None)),
-        (SAVED, [READS_OWN, RESUMES], [FIRST, FIRST], (Source.SCRIPT, None, True, None)),
-        (None, [OWN_LOOP], [ScriptRun(30, 45), FIRST], (Source.SCRIPT, None, True, None)),
-        (None, [OWN_LOOP], [FIRST, FIRST], (Source.BEGINNING, 0, False, None)),
-        (SAVED, [OWN_LOOP, RESUMES], [FIRST], (Source.CHECKPOINT, 40, True, 40)),  # it still loads its data
-        (SAVED, REFUSED_AT_RESTART, [FIRST], (Source.BEGINNING, 0, None, None)),
-        (LatestCheckpoint(5, at(22)), REFUSED_AT_RESTART, [FIRST, FIRST], (Source.CHECKPOINT, 5, True, 5)),
+        (SAVED, [RESUMES], [0], (Source.CHECKPOINT, 40, True, 40)),
+        (None, [], [0], (Source.BEGINNING, 0, False, None)),
+        (SAVED, [with_own(DROPOUT, "own_checkpoints_none")], [0], (Source.BEGINNING, 0, False, 40)),
+        (SAVED, [DROPOUT], [0], (Source.BEGINNING, 0, None, 40)),
+        (SAVED, [SINK], [0, 0], (Source.BEGINNING, 0, None, None)),  # the first run crashed before its first save
+        (SAVED, [with_own(SINK, "own_checkpoints_ignored")], [0, 0], (Source.BEGINNING, 0, False, None)),
+        (SAVED, [with_own(SINK, "own_checkpoint_loaded")], [0, 0], (Source.SCRIPT, None, True, None)),
+        (SAVED, [with_own(SINK, "own_checkpoint_unchanged")], [0, 0], (Source.SCRIPT, None, False, None)),
+        (SAVED, [READS_OWN, RESUMES], [30, 0], (Source.SCRIPT, None, True, None)),
+        (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [30, 0], (Source.SCRIPT, None, True, None)),
+        (None, [OWN_LOOP], [9, 9], (Source.BEGINNING, 0, None, None)),  # it prints every tenth step
+        (SAVED, [OWN_LOOP, RESUMES], [0], (Source.CHECKPOINT, 40, True, 40)),  # it still loads its data
+        (SAVED, REFUSED_AT_RESTART, [0], (Source.BEGINNING, 0, None, None)),
+        (LatestCheckpoint(5, at(22)), REFUSED_AT_RESTART, [0, 0], (Source.CHECKPOINT, 5, True, 5)),
     ],
 )
-def test_a_script_continues_as_its_ranks_have_decided(checkpoint, decisions, runs, expected):
-    found = find_continuation(script(), 45, checkpoint, decisions, runs)
+def test_a_script_continues_as_its_ranks_have_decided(checkpoint, decisions, from_steps, expected):
+    found = find_continuation(script(), 45, checkpoint, decisions, from_steps)
     assert (found.source, found.step, found.keeps_progress, found.clone_step) == expected
     assert ("continues_from_checkpoint" in kinds_in(found.describe())) == (found.source is Source.CHECKPOINT)
 
 
 def test_a_rerun_names_the_lost_steps_its_cause_and_a_remedy():
-    found = find_continuation(script(), 45, SAVED, [DROPOUT])
+    found = find_continuation(script(), 45, SAVED, [with_own(DROPOUT, "own_checkpoints_rule")])
     assert found.why == Reason.of("heard_resume_random_operator", name="x")
     assert has_code(found.describe_stop(), "loses_steps", first=1, last=45)
     assert {"heard_resume_random_operator", "remedy_elastic", "unless_own_checkpoint"} <= kinds_in(found.describe())

@@ -1,0 +1,135 @@
+"""A restarted script keeps its own checkpoints until it has passed them, and reports whether it loads them."""
+
+import shutil
+
+import pytest
+
+from tests.eventually import eventually
+from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
+from tests.resume.test_object_store import S3Job
+from tests.s3_server import run_moto
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.protocol import Cadence, Plan
+from workers.data.outputs import list_output_files
+from workers.snapshot.keeping import KEPT_FOLDER
+
+pytestmark = pytest.mark.mindspore
+
+SCRIPT = ROOT / "tests/programs/scripts/saving/train.py"
+OTHER_WAYS = ["per_minutes", "best", "cleared", "cleared_by_a_command", "own_loop", "silent_loop"]
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with fork_servers(tmp_path_factory.mktemp("forks")) as found:
+        yield found
+
+
+@pytest.fixture
+def new_job(servers, tmp_path):
+    def create(shape, **fields):
+        job = Job(servers, tmp_path, shape, 2 if shape == "two_ranks" else 1, **fields)
+        shutil.copy(SCRIPT, job.workdir)
+        return job
+
+    return create
+
+
+def read_checkpoints(folder):
+    return {path.read_bytes() for path in folder.rglob("*") if path.suffix in (".ckpt", ".safetensors", ".npz")}
+
+
+def last_decision(job):
+    return kinds_in(Reason("", job.events[-1].name_parts))
+
+
+def check_reruns(job, folder):
+    """Kill a script late, and then twice early: the furthest checkpoints must outlive both reruns."""
+    job.run("kill", "0/step-9")
+    assert (furthest := read_checkpoints(folder / "out"))
+    for point in ("0/step-6", "0/step-4"):
+        job.run("kill", point)
+        assert furthest <= read_checkpoints(folder / "out") | read_checkpoints(job.workdir / KEPT_FOLDER)
+    assert job.run("kill", "0/step-12").points()[0] == "0/step-1"
+    assert not (job.workdir / KEPT_FOLDER).exists()
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [
+        "rotation",
+        *(pytest.param(shape, marks=pytest.mark.sample(1)) for shape in OTHER_WAYS),
+        pytest.param("two_ranks", marks=pytest.mark.endurance),
+    ],
+)
+def test_reruns_keep_checkpoints_until_they_have_passed_them(new_job, shape):
+    job = new_job(shape)
+    check_reruns(job, job.workdir)
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize("resume", ["auto", "script"])
+def test_checkpoints_in_an_absolute_folder_are_kept(new_job, tmp_path, resume):
+    check_reruns(new_job("best", variables=lambda _: {"OUT": str(tmp_path / "out")}, resume=resume), tmp_path)
+
+
+@pytest.mark.endurance
+def test_checkpoints_that_a_child_process_writes_are_kept(new_job):
+    job = new_job("in_a_process").run("pause", "0/step-9")
+    assert (furthest := read_checkpoints(job.workdir))
+    assert furthest <= read_checkpoints(job.run("kill", "0/step-6").workdir)
+    assert not (job.run().workdir / KEPT_FOLDER).exists()
+
+
+def test_a_rollback_keeps_the_checkpoints_after_musters(new_job):
+    job = new_job("resumable", checkpoint=Cadence(4, 0)).run("kill", "0/step-8")
+    furthest = (job.workdir / "out/net-3_1.ckpt").read_bytes()
+    assert job.run("kill", "0/step-6").points()[0] == "0/step-5"
+    assert read_checkpoints(job.workdir / KEPT_FOLDER) == {furthest}
+    assert not (job.run().workdir / KEPT_FOLDER).exists()
+
+
+@pytest.mark.endurance
+def test_kept_checkpoints_survive_the_loss_of_all_nodes_on_s3(servers, tmp_path, monkeypatch):
+    code = shutil.copytree(SHAPES, tmp_path / "code")
+    shutil.copy(SCRIPT, code)
+    monkeypatch.setattr("tests.resume.test_object_store.SHAPES", code)
+    with run_moto() as server:
+        job = S3Job(servers, tmp_path, server, "two_ranks", 2)
+
+        def export():
+            files = list_output_files(job.storage, job.name, "")
+            return {name: b"".join(chunks) for name, _, chunks in files if name.endswith(".ckpt")}
+
+        job.run("pause", "0/step-9")
+        assert len(furthest := export()) == 2
+        job.run("pause", "0/step-5").run("pause", "0/step-3")
+        assert {
+            f"{KEPT_FOLDER}/generation-1/{name}": data for name, data in furthest.items()
+        }.items() < export().items()
+        job.run()
+        assert sorted(export()) == ["out/rank_0/net-4_3.ckpt", "out/rank_1/net-4_3.ckpt"]
+
+
+def test_a_stopped_script_reports_that_it_has_no_checkpoint_or_ignores_them(new_job):
+    assert "own_checkpoints_none" in last_decision(new_job("unsaved", name="a").run("pause", "0/step-3"))
+    job = new_job("rotation").run("pause", "0/step-3")
+    assert last_decision(job) & {"own_checkpoints_rule", "own_checkpoints_ignored"} == {"own_checkpoints_rule"}
+    assert "own_checkpoints_ignored" in last_decision(job.run("pause", "0/step-3"))
+
+
+def stop_loop(job, point):
+    """Stop a loop without hooks while it waits at a point, and return the codes of its last decision."""
+    with job.launch(point) as ([rank], members):
+        eventually(job.gate.exists, TIMEOUT_SECONDS)
+        rank.send(Plan(job.name, job.generation + 1, 1, members, "", None, is_closing=True))
+        eventually(rank.has_exited, TIMEOUT_SECONDS)
+    job.events = [record for record in rank.records if record.kind == "rerun"]
+    return last_decision(job)
+
+
+def test_a_loop_that_resumes_itself_accumulates_no_copies(new_job):
+    job = new_job("resuming_loop", resume="script").run("kill", "0/step-5")
+    assert "own_checkpoint_unchanged" in stop_loop(job, "0/step-5")
+    assert "own_checkpoint_loaded" in stop_loop(job, "0/step-9")
+    assert not (job.workdir / KEPT_FOLDER).exists()

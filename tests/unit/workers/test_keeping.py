@@ -1,0 +1,193 @@
+"""The protection of a script's own checkpoints, with real file operations and a simulated training position."""
+
+import errno
+import functools
+import os
+import shutil
+import stat
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from workers.common.messages.reason import kind_of
+from workers.snapshot.files import FileTracker
+from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
+from workers.snapshot.saves import SavedFile
+
+OBSERVERS = []
+"""The current test's. An audit hook cannot be removed."""
+
+
+@functools.cache
+def install_hook():
+    sys.addaudithook(lambda event, args: [observe(event, args) for observe in OBSERVERS])
+
+
+class Run:
+    """One rank of one generation of a script that calls Model.train."""
+
+    def __init__(self, generation, rank=0, ranks=1, entered=0):
+        OBSERVERS.clear()
+        self.warnings = []
+        self.progress = SimpleNamespace(step=entered, entered=entered, has_hooks=True, has_begun_training=True)
+        self.files = FileTracker(Path(), Path("../resume"), rank)
+        run = SavedFile("", generation, rank, ranks, 10, 0)
+        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append)
+        OBSERVERS.append(self.keeper.observe_event)
+
+    def save(self, step, *names):
+        """Write files in place during a step, and complete the next step too."""
+        self.progress.step = step - 1
+        for name in names:
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
+            Path(name).write_text(str(step))
+        for self.progress.step in (step, step + 1):
+            self.keeper.observe_step()
+        return self
+
+
+@pytest.fixture(autouse=True)
+def workdir(tmp_path, monkeypatch):
+    (tmp_path / "job/files").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "job/files")
+    install_hook()
+    yield
+    OBSERVERS.clear()
+
+
+def read_kept():
+    files = (path for path in Path(KEPT_FOLDER).rglob("*") if path.is_file())
+    return {str(path.relative_to(KEPT_FOLDER)): path.read_text() for path in files}
+
+
+def remove_as_mindspore():
+    Path("out/a.ckpt").chmod(stat.S_IWUSR)
+    Path("out/a.ckpt").unlink()
+
+
+def replace_file():
+    Path("out/a.tmp").write_text("new")
+    Path("out/a.tmp").replace("out/a.ckpt")
+
+
+def write_through_link():
+    Path("latest").symlink_to("out")
+    Path("latest/a.ckpt").write_text("new")
+
+
+def write_after_a_command():
+    os.system("true")  # noqa: S605, S607 - the command makes Muster link the file
+    Path("out/a.ckpt").write_text("new")
+
+
+@pytest.mark.parametrize(
+    "destroy",
+    [
+        remove_as_mindspore,
+        replace_file,
+        write_through_link,
+        write_after_a_command,
+        lambda: os.truncate("out/a.ckpt", 0),
+        lambda: shutil.rmtree("out"),
+        lambda: shutil.rmtree(Path("out").rename("old")),
+        lambda: Path("out/a.ckpt").rename("out/previous").unlink(),
+    ],
+)
+def test_a_file_is_kept_however_it_is_destroyed(destroy):
+    Run(1).save(30, "out/a.ckpt")
+    Run(2)
+    destroy()
+    assert read_kept() == {"generation-1/out/a.ckpt": "30"}
+    assert Path(KEPT_FOLDER, "generation-1/out/a.ckpt").stat().st_mode & stat.S_IRUSR
+
+
+def test_each_run_is_kept_until_a_save_has_passed_it():
+    Run(1).save(30, "best.ckpt")
+    Run(2).save(20, "best.ckpt")
+    third = Run(3).save(10, "best.ckpt")
+    assert read_kept() == {"generation-1/best.ckpt": "30", "generation-2/best.ckpt": "20"}
+    third.save(40)
+    assert len(read_kept()) == 2, "steps alone do not replace a checkpoint"
+    Run(4).save(20, "best.ckpt")
+    assert read_kept() == {"generation-1/best.ckpt": "30"}
+
+
+def test_a_checkpoint_folder_is_kept_with_its_metadata():
+    run = Run(1).save(30, "tmp/model.safetensors", "tmp/meta.json")
+    run.progress.step = 29
+    Path("tmp").rename("step-30")
+    second = Run(2)
+    shutil.rmtree("step-30")
+    assert read_kept().keys() == {"generation-1/step-30/model.safetensors", "generation-1/step-30/meta.json"}
+    assert list(map(kind_of, second.warnings)) == ["own_checkpoint_kept"]
+    Run(3).save(31, "other.ckpt")
+    assert not Path(KEPT_FOLDER).exists()
+
+
+@pytest.mark.parametrize(("before", "after", "passing_step"), [(2, 1, 60), (1, 2, 30)])
+def test_after_a_rescale_both_steps_and_samples_must_be_passed(before, after, passing_step):
+    Run(1, rank=before - 1, ranks=before).save(30, "a.ckpt")
+    rerun = Run(2, ranks=after).save(passing_step - 2, "a.ckpt")
+    assert read_kept()
+    rerun.save(passing_step, "a.ckpt")
+    assert not read_kept()
+
+
+def test_files_behind_a_resumed_run_rotate_as_usual():
+    Run(1).save(10, "a.ckpt").save(30, "b.ckpt")
+    Run(2, entered=20).save(21)
+    for name in ("a.ckpt", "b.ckpt"):
+        Path(name).unlink()
+    assert read_kept() == {"generation-1/b.ckpt": "30"}
+
+
+@pytest.mark.parametrize(("last_step", "is_kept"), [(20, True), (30, False)])
+def test_a_script_that_ends_early_leaves_the_kept_file_in_its_output(last_step, is_kept):
+    Run(1).save(30, "a.ckpt")
+    Run(2).save(5, "a.ckpt").save(last_step).keeper.finish()
+    assert bool(read_kept()) == is_kept
+
+
+def test_a_cache_is_not_mistaken_for_a_checkpoint():
+    first = Run(1)
+    first.progress.has_begun_training = False
+    Path("cache.npz").write_text("")
+    first.progress.has_begun_training = True
+    first.save(30, "a.ckpt")
+    second = Run(2)
+    Path("cache.npz").read_text()
+    assert second.keeper.loaded is None
+    Path("a.ckpt").read_text()
+    assert second.keeper.loaded.step == 30
+
+
+def test_files_of_an_earlier_release_are_kept():
+    files = FileTracker(Path(), Path("../resume"), 0)
+    files.call = 0
+    OBSERVERS.append(files.observe_event)
+    Path("a.ckpt").write_text("old")
+    Run(2).save(5, "a.ckpt")
+    assert read_kept() == {"generation-0/a.ckpt": "old"}
+    Run(3).save(11, "a.ckpt")
+    assert not read_kept()
+
+
+def test_a_file_that_native_code_overwrites_is_reported():
+    Run(1).save(30, "a.ckpt")
+    rerun = Run(2)
+    OBSERVERS.pop()
+    Path("a.ckpt").write_text("native")
+    rerun.save(1)
+    assert list(map(kind_of, rerun.warnings)) == ["own_checkpoint_not_kept"]
+
+
+def test_a_full_disk_is_reported_and_does_not_fail_the_script(monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    Run(1).save(30, "a.ckpt")
+    monkeypatch.setattr(shutil, "copy2", refuse)
+    rerun = Run(2).save(5, "a.ckpt")
+    assert (list(map(kind_of, rerun.warnings)), read_kept()) == (["own_checkpoint_not_kept"], {})
