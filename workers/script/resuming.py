@@ -78,6 +78,10 @@ class Resumer:
         if self.wants_state:
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
+        if index == 0:
+            request = f"{call.epochs} {call.start.steps}"
+            first_request = self._files.first_values.recall(f"request on {self._ranks} ranks", request)
+            self._attempt.has_moved_start = request != first_request
         if self.repeats_first_attempt:
             self.repeats_first_attempt = self._agree_on_repetition(index, call)
         resumption = self._choose_resumption(index, call) if self._is_restoring else None
