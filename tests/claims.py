@@ -25,6 +25,7 @@ README_CLAIMS = {
     "Keep your `msrun` scripts.": [
         "e2e/test_tutorial.py",
         "e2e/test_scripts.py::test_model_train_resumes_from_the_latest_checkpoint",
+        "resume/test_own_checkpoints.py::test_reruns_keep_checkpoints_until_they_have_passed_them",
     ],
 }
 MANUAL_CLAIMS = {

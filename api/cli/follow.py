@@ -138,7 +138,8 @@ class JobFeed:
             if failure and failure in text:
                 continue  # the final summary reports the failure
             yield _format_event(event["at"], event["kind"], with_code(text, event.get("text_parts")))
-        is_resuming = (status.get("reason_parts") or {}).get("kind") == "paused" and not status["desired_paused"]
+        was_paused = (status.get("reason_parts") or {}).get("kind") in ("paused", "script_paused")
+        is_resuming = was_paused and not status["desired_paused"]
         if status["phase"] == "WAITING" and reason not in self._printed and not is_resuming:
             self._printed.add(reason)
             yield _format_event(status["as_of"], display_phase(status), reason)
