@@ -43,5 +43,7 @@ def test_each_pause_says_where_the_script_continues(service, decision, paused, c
         assert (len(events), events[-1].text) == (count, status["continuation"])
         assert continues in kinds_in(Reason("", status["continuation_parts"]))
         assert status["reason_parts"]["kind"] == paused
+        regrouped = {row.text_parts["kind"] for row in service.read_rows(t.events) if row.kind == "REGROUPED"}
+        assert regrouped == {"script_stopping"}
         service.back.requests.pause("job", False, service.now)
         await_phase(service, "RUNNING")

@@ -47,6 +47,8 @@ def promote_next_generation(draft: Draft) -> None:
     draft.next = None
     draft.job = replace(draft.job, generation=after.number)
     kind = "goes_on" if len(after.hosts) == 1 else "go_on"
+    if draft.job.spec.is_plain_script:  # it changes generation only to stop, and may restart from another step
+        kind = "script_stopping"
     reason = Reason.of(kind, count=len(after.hosts), step=step, why=after.why)
     if draft.job.phase is Phase.REGROUPING:
         draft.move(Phase.RUNNING, reason)
