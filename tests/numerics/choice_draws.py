@@ -12,7 +12,7 @@ from itertools import count
 import numpy as np
 
 from service.settings import ROOT
-from tests.numerics.finetune import draws, preferences, rollouts
+from tests.numerics.finetune import draws, preferences
 from workers.kernels.bindings import CHAIN
 from workers.numerics.joining import MAX_JOINED, PASS_TOKENS, choose_passes, divide_subtree
 from workers.recipes.finetune.objectives.sft import MIN_CLOSE_LENGTH, list_close_lengths
@@ -40,6 +40,11 @@ OBJECTIVES = "sft", "sft", "sft", "pretrain", "dpo", "grpo", "distill"
 ON_POLICY = "grpo", "distill"
 PREFIX = [5, 6, 7, 8, 9] * 40
 """Records begin with a part of this, as chats do with a system prompt."""
+REWARDS = """
+def score(completion_ids, **_):
+    return [sum(ids) % 11 + row / 64 for row, ids in enumerate(completion_ids)]
+"""
+"""The rewards of a group differ even if its completions are equal, because a job without any advantage fails."""
 
 
 @dataclass(frozen=True)
@@ -225,13 +230,14 @@ def write_job(draw: Draw, folder, write_weights: Callable) -> dict:
         files = {"config": draw.config, "sources": {"drawn": str(folder / "tokens.npy")}}
         return draw.spec | {"params": files | draw.params}
     write_weights()
-    files = rollouts.describe_job(folder, "llama", {})["params"]
-    for path in (folder / "llama").glob("tokenizer*"):
+    (folder / "rewards.py").write_text(REWARDS)
+    for path in preferences.write_model("llama", folder).glob("tokenizer*"):
         for name in "model", "teacher":
             shutil.copy(path, folder / name)
     records = (draw_record(rng, objective, vocab_size, length) for length in draw.lengths)
     (folder / "data.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
-    files = {"grpo": {"reward": files["reward"]}, "distill": {"teacher": str(folder / "teacher")}}.get(objective, {})
+    judges = {"grpo": {"reward": f"{folder}/rewards.py:score"}, "distill": {"teacher": str(folder / "teacher")}}
+    files = judges.get(objective, {})
     files |= {"model": str(folder / "model"), "data": str(folder / "data.jsonl")}
     return draw.spec | {"params": files | draw.params}
 
