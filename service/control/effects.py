@@ -27,6 +27,7 @@ from workers.common.wire.protocol import (
     Work,
 )
 from workers.common.wire.reports import HostReport
+from workers.numerics.numeric_class import has_legacy_text
 
 MAX_EARLIER_HOSTS = 64
 """Maximum number of earlier hosts whose orphaned processes a new host cleans up."""
@@ -214,6 +215,7 @@ def work_of(
         npu=resources.npu if device == "npu" else 0.0,
         gpu=resources.gpu if device == "gpu" else 0.0,
         legacy_numerics=_has_legacy_numerics(job),
+        legacy_text=bool(job.numeric_class) and has_legacy_text(job.numeric_class),
         team=job.team,
         rung_divisor=job.desired_divisor,
     )

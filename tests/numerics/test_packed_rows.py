@@ -1,6 +1,7 @@
 """Jobs on rows that TRL has packed have TRL's loss, unless they continue a checkpoint of release 0.6.0."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -48,4 +49,4 @@ def test_a_job_of_an_earlier_release_keeps_its_samples_through_later_checkpoints
     for numeric_class, is_legacy in ((report.numeric_class, True), (expected.numeric_class, False)):
         entry.manifest["head"]["class"] = numeric_class
         storage.place(key("local", entry.number)).write_bytes(encode_manifest(entry.manifest))
-        assert inherit_legacy_reading(storage, "local", {}) == is_legacy
+        assert inherit_legacy_reading(storage, SimpleNamespace(job="local"), {}) == is_legacy

@@ -16,6 +16,9 @@ SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode",
 """All other entries describe the hardware. Library versions can change more than rounding, such as the sample order."""
 REPEATED_CELL = "repeated_cell"
 """An optional entry: the second use of a cell, because of which numerics versions before 4 trained another network."""
+LEGACY_TEXT = "legacy_text"
+"""An optional entry: the job began before FIRST_VERSION_WITH_PACKED_ROWS, and keeps `TextOptions.is_legacy`."""
+FIRST_VERSION_WITH_PACKED_ROWS = 7
 KERNEL_CHOICES = frozenset({"fused", "portable"})
 """The words of an entry that records, for each use of an operator, whether its fused kernel was accepted."""
 
@@ -23,6 +26,11 @@ KERNEL_CHOICES = frozenset({"fused", "portable"})
 def select_kernel_choices(numeric_class: Mapping[str, str]) -> dict[str, str]:
     """Return the entries that record the choice of fused kernels. Each release has its own kernels and comparisons."""
     return {key: value for key, value in numeric_class.items() if not KERNEL_CHOICES.isdisjoint(str(value).split())}
+
+
+def has_legacy_text(numeric_class: Mapping[str, str]) -> bool:
+    """Return whether the job with this class reads text records as release 0.6.0 did."""
+    return LEGACY_TEXT in numeric_class or int(numeric_class.get("rules", 0)) < FIRST_VERSION_WITH_PACKED_ROWS
 
 
 def drop_hardware(numeric_class: Mapping[str, str]) -> dict[str, str]:

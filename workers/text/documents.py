@@ -347,7 +347,7 @@ class DocumentEncoder(ExitStack):
                 yield from self._pool.chain(self._read_tasks(path))
 
     def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Document]]]:
-        records = scan_file(path, self._columns.fields)
+        records = scan_file(path, self._columns.fields, parses_json=not self._options.is_legacy)
         for record in mark_copied_columns(records, self._options.map_columns(), prefers_prompt=self._options.prompts):
             try:
                 size, documents = self._prepare_record(record)

@@ -9,6 +9,9 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, read_summaries
+from workers.common.storage.replays import read_request
+from workers.common.wire.protocol import Work
+from workers.numerics.numeric_class import LEGACY_TEXT, has_legacy_text
 from workers.program import Context, Files
 from workers.text.columns import ColumnMap
 from workers.text.dataset import PromptData, TextData, digest_record_options, load_dataset
@@ -18,21 +21,19 @@ from workers.text.readers.record import Record
 from workers.text.skipping import SkippedRecords, is_bad_record
 from workers.text.templates import is_template_file
 
-LEGACY_TEXT = "legacy_text"
-"""An optional entry of the numeric class, by which a job's later checkpoints keep `TextOptions.is_legacy`."""
-FIRST_VERSION_WITH_PACKED_ROWS = 7
 
+def inherit_legacy_reading(storage: Storage, work: Work, numeric_class: dict[str, str]) -> bool:
+    """Return whether a job continues or replays one of release 0.6.0 or earlier, and record that in its numeric class.
 
-def inherit_legacy_reading(storage: Storage, job: str, numeric_class: dict[str, str]) -> bool:
-    """Return whether a job continues a checkpoint of release 0.6.0 or earlier, and record that in its numeric class.
-
-    Splitting its packed rows would give it other samples, to which the checkpoint's data position does not apply.
+    Splitting its packed rows would give it other samples, to which its data position and fingerprints do not apply.
     """
-    checkpoints = [entry for entry in read_summaries(storage, job) if isinstance(entry, Checkpoint)]
-    if not checkpoints:
-        return False
-    stored = checkpoints[-1].manifest["head"].get("class", {})
-    is_legacy = LEGACY_TEXT in stored or int(stored.get("rules", 0)) < FIRST_VERSION_WITH_PACKED_ROWS
+    checkpoints = [entry for entry in read_summaries(storage, work.job) if isinstance(entry, Checkpoint)]
+    if checkpoints:
+        is_legacy = has_legacy_text(checkpoints[-1].manifest["head"].get("class", {}))
+    elif work.replay:
+        is_legacy = has_legacy_text(read_request(storage, work.job).numeric_class)
+    else:
+        is_legacy = work.legacy_text
     if is_legacy:
         numeric_class[LEGACY_TEXT] = "0.6.0"
     return is_legacy

@@ -1,9 +1,10 @@
-"""Null fields of nested objects, which an Arrow table adds when it merges the objects of a column into one struct.
+"""Null fields and floats, which an Arrow table introduces when it merges the objects of a column into one struct.
 
-A null field of a message means that it is absent. In arguments, schemas and results it can be intended, so it is noted.
+A null field of a message means that it is absent. In arguments, schemas and results, a null or a number such as 5.0
+can be intended, so it is noted.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from workers.text.readers.record import Record
@@ -16,11 +17,19 @@ def omit_nulls(record: Record, item: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in item.items() if value is not None}
 
 
-def note_nulls(record: Record, owner: str, value: Any, intended: Collection[str] = ()) -> None:
-    """Add the null fields within a value that the model sees to the record, unless their names are `intended`."""
+def note_merged_values(record: Record, owner: str, value: Any) -> None:
+    """Add the null fields and the whole floats within a value that the model sees to the record."""
     note_removed_nulls(record, owner, value)
-    names = (name for item in _list_objects(value) for name in item if item[name] is None and name not in intended)
-    record.kept_nulls += [f"{owner}.{name}" for name in names]
+    for name, item in (field for each in _list_objects(value) for field in each.items()):
+        if item is None:
+            record.kept_nulls.append(f"{owner}.{name}")
+        elif _has_whole_float(item):
+            record.whole_floats.append(f"{owner}.{name}")
+
+
+def _has_whole_float(value: Any) -> bool:
+    items = value if isinstance(value, list) else [value]
+    return any(isinstance(item, float) and item.is_integer() for item in items)
 
 
 def note_removed_nulls(record: Record, owner: str, value: Any) -> None:

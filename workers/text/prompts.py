@@ -29,6 +29,7 @@ FIELD_NOTES = {
     "text_fields_joined": attrgetter("joined"),
     "text_nulls_kept": attrgetter("kept_nulls"),
     "text_nulls_removed": attrgetter("removed_nulls"),
+    "text_whole_floats": attrgetter("whole_floats"),
 }
 """The notes that count records and name their fields, with the function that lists a record's."""
 

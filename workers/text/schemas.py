@@ -12,7 +12,7 @@ from workers.common.jobfolder.python_syntax import parse_literal
 from workers.common.messages.reason import Reason
 from workers.text.copied_answers import is_answered
 from workers.text.loss_flags import read_flags
-from workers.text.nulls import note_nulls, omit_nulls
+from workers.text.nulls import note_merged_values, omit_nulls
 from workers.text.readers.record import Record, find_field
 
 Message = dict[str, Any]
@@ -408,7 +408,7 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
         message["tool_calls"] = _parse_calls(record, f"{field}.{calls_key}", value)
         content = "" if text is None else text
     if message["role"] == "tool" and isinstance(content, dict):
-        note_nulls(record, f"{field}.{key}", content)
+        note_merged_values(record, f"{field}.{key}", content)
         content = json.dumps(content, ensure_ascii=False, default=str)
     message["content"] = "" if isinstance(content, list) else record.convert_text(f"{field}.{key}", content)
     for name in ("name", "tool_call_id"):
@@ -527,7 +527,7 @@ def _parse_calls(record: Record, field: str, value: Any) -> list[Any]:
     for index, call in enumerate(calls):
         function = call["function"]
         if not isinstance(value, str):  # a table cannot merge what is JSON text
-            note_nulls(record, function["name"], [function.get("arguments"), function.get("parameters")])
+            note_merged_values(record, function["name"], [function.get("arguments"), function.get("parameters")])
         arguments = deserialize(function.get("arguments") or function.get("parameters") or {})
         if not isinstance(arguments, dict):
             raise record.reject(f"{field}[{index}].arguments", arguments, Reason.of("text_expects_object"))
@@ -539,7 +539,7 @@ def _parse_tools(record: Record) -> list[Any] | None:
     field = find_field(record, ("tools", "functions"))
     tools = _parse_functions(record, field, record.require(field)) if field else []
     for function in (tool["function"] for tool in tools):
-        note_nulls(record, function["name"], function, intended=("default",))
+        note_merged_values(record, function["name"], function)
         given = omit_nulls(record, function)
         if "input_schema" in given and "parameters" not in given:  # Anthropic's name, which templates do not read
             function["parameters"] = function.pop("input_schema")

@@ -8,7 +8,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.text.readers.record import Record, find_field
-from workers.text.schemas import parse_list
+from workers.text.schemas import list_filled, parse_list
 from workers.text.tokenizer import Tokens
 
 IGNORE_INDEX = -100
@@ -24,6 +24,7 @@ def read_documents(record: Record, vocab_size: int | None) -> list[Tokens]:
     mask = np.ones(len(tokens), np.int64)
     if find_field(record, ("attention_mask",)):
         mask = _read_integers(record, "attention_mask", len(tokens))
+    _note_shifted_mask(record, tokens[mask != 0])
     if record.is_legacy:
         if _may_be_packed(record, tokens, mask):
             record.warnings.append("text_rows_not_split")
@@ -59,10 +60,19 @@ def _apply_loss_masks(record: Record, ids: Tokens) -> Tokens:
         trained = labels != IGNORE_INDEX
         for index in np.flatnonzero(trained & (labels != ids))[:1]:
             raise ProgramError(Reason.of("text_labels", where=record.location, index=index, value=labels[index]))
-    for name in LOSS_MASKS:
-        if find_field(record, (name,)):
-            trained &= _read_integers(record, name, len(ids)) != 0
+    masks = [_read_integers(record, name, len(ids)) for name in list_filled(record, LOSS_MASKS)]
+    for mask in masks:
+        trained &= mask != 0
+    if any(((mask < 0) | (mask > 1)).any() for mask in masks):
+        record.warnings.append("text_mask_values")
     return np.where(trained, ids, ~ids)
+
+
+def _note_shifted_mask(record: Record, tokens: Tokens) -> None:
+    """Count a `loss_mask` that ends one token early, as one does that marks the tokens that predict the answer."""
+    is_trained = (tokens[-2:] >= 0).tolist()
+    if "loss_mask" in record.used and is_trained == [True, False]:
+        record.warnings.append("text_mask_shifted")
 
 
 def _may_be_packed(record: Record, tokens: Tokens, mask: Array) -> bool:
@@ -139,6 +149,8 @@ def _compare_starts(record: Record, starts: dict[str, Array], kept: Array, token
 def _read_integers(record: Record, name: str, count: int | None = None) -> Array:
     values = parse_list(record, name, record.require(name))
     count = len(values) if count is None else count
+    if name in LOSS_MASKS and not record.is_legacy:  # a mask that multiplies the loss is often stored as floats
+        values = [int(value) if value in (0, 1) else value for value in values]
     if len(values) != count or not all(isinstance(value, int) and abs(value) < 2**63 for value in values):
         raise record.reject(name, values, Reason.of("text_expects_integers", count=count))
     return np.array(values, np.int64)

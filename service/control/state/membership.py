@@ -17,7 +17,7 @@ from workers.common.wire.features import Feature
 from workers.common.wire.protocol import THREAD_POOL
 from workers.common.wire.reports import Exit, HostReport, RankReport
 from workers.numerics.grid import needs_grid
-from workers.numerics.numeric_class import drop_hardware, select_kernel_choices
+from workers.numerics.numeric_class import LEGACY_TEXT, drop_hardware, select_kernel_choices
 
 TRAINS = ("training", "evaluating", "saving", "stopped", "finished")
 RULES = "rules"
@@ -163,7 +163,7 @@ def adopt_numerics_version(job: Job, report: RankReport) -> Job:
     rules = report.numeric_class.get(RULES)
     if not job.probe or rules == job.numeric_class.get(RULES):
         return job
-    renewed = {part: value for part, value in report.numeric_class.items() if part in (RULES, "data")}
+    renewed = {part: value for part, value in report.numeric_class.items() if part in (RULES, "data", LEGACY_TEXT)}
     renewed |= select_kernel_choices(report.numeric_class)
     return replace(job, probe=report.probe, numeric_class=job.numeric_class | renewed)
 

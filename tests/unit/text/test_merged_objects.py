@@ -7,8 +7,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.messages import has_code
-from tests.unit.text.conftest import GENERATION_PROMPT, list_codes, write_records
+from tests.unit.text.conftest import GENERATION_PROMPT, list_codes, read_records, write_records
 from workers.text.dataset import TextOptions, load_dataset
+from workers.text.prompts import read_prompts
 from workers.text.tokenizer import Tokenizer
 
 pytestmark = pytest.mark.slow
@@ -83,10 +84,56 @@ def test_null_fields_of_messages_parts_and_calls_are_absent(model, records):
         assert (texts, list_codes(notes)) == (clean, [])
 
 
-def test_intended_nulls_are_kept_without_a_note(model):
-    path = write_records(model.parent, call("f", json.dumps({"x": None})), define("f", x={"default": None}))
-    texts, notes = read(model, path)
-    assert ('"x": null' in texts[0], '"default": null' in texts[1], list_codes(notes)) == (True, True, [])
+def test_arguments_that_are_json_text_are_kept_without_a_note(model):
+    [text], notes = read(model, write_records(model.parent, call("f", json.dumps({"x": None, "y": 5.0}))))
+    assert ('{"x": null, "y": 5.0}' in text, list_codes(notes)) == (True, [])
+
+
+def test_integers_that_became_floats_are_noted_in_both_formats(model):
+    records = [call("timer", {"value": 5, "at": [1]}), call("heat", {"value": 20.5, "at": [0.5]})]
+    assert list_codes(read(model, write_records(model.parent, *records))[1]) == []
+    for path in write_merged(model.parent, records):
+        _, [_, note] = read(model, path)
+        assert has_code(note, "text_whole_floats", count=1, fields="'timer.value', 'timer.at'")
+
+
+def write_json_type(folder, name, values, make_type, **columns):
+    """Write a column whose strings have the JSON type, as `Dataset.to_parquet` does for the feature `Json`."""
+    column = pa.array(values, make_type(pa.string())).cast(make_type(pa.json_()))
+    pq.write_table(pa.table({name: column, **columns}), folder / "data.parquet")
+    return folder / "data.parquet"
+
+
+def test_messages_of_the_json_type_are_parsed(model):
+    record = call("f", {"x": 1})
+    path = write_json_type(model.parent, "messages", [[*map(json.dumps, record["messages"])], ["{"]], pa.list_)
+    texts, notes = read(model, path, skip_bad_records=True)
+    assert texts == read(model, write_records(model.parent, record))[0]
+    assert has_code("\n".join(notes), "text_field", field="messages")
+
+
+def test_nested_values_of_the_json_type_are_parsed_except_for_stored_jobs_and_programs(model):
+    def make_type(leaf):
+        parameters = pa.struct({"properties": pa.struct({"x": leaf})})
+        return pa.list_(pa.struct({"name": pa.string(), "parameters": parameters}))
+
+    stored = define("f", x='{"type":"integer"}')
+    path = write_json_type(model.parent, "tools", [stored["tools"]], make_type, messages=[stored["messages"]])
+    assert read(model, path) == read(model, write_records(model.parent, define("f", x={"type": "integer"})))
+    assert read_prompts(path)[0].tools[0]["function"]["parameters"] == {"properties": {"x": {"type": "integer"}}}
+    assert read(model, path, is_legacy=True) == read(model, write_records(model.parent, stored))
+    assert list(read_records([path])) == [stored]
+
+
+def test_reward_functions_get_parsed_values_of_the_json_type(model):
+    path = write_json_type(model.parent, "answer", ['"Oslo"', "[5]"], lambda leaf: leaf, prompt=["a", "b"])
+    data = load_dataset([path], model, TextOptions(64, False, prompts=True))
+    assert [sample.columns["answer"] for sample in data.train] == ["Oslo", [5]]
+
+
+def test_a_merged_default_is_noted(model):
+    path, _ = write_merged(model.parent, [define("f", x={"default": 3}), define("g", x={})])
+    assert has_code(read(model, path)[1][1], "text_nulls_kept", count=1, fields="'g.default'")
 
 
 def test_a_null_in_a_tool_result_is_noted(model):

@@ -3,15 +3,24 @@
 import csv
 import json
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from service.control.effects import work_of
+from service.control.state.job import Phase
+from service.control.state.membership import adopt_numerics_version
+from tests.builders import job
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import chat, list_codes, write_records
 from workers.common.errors import ProgramError
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.replays import ReplayRequest, request_key
+from workers.common.wire.reports import RankReport
 from workers.text.dataset import TextOptions, load_dataset, preview
+from workers.text.loader import inherit_legacy_reading
 
 pytestmark = pytest.mark.slow
 SEPARATE = (
@@ -28,6 +37,7 @@ TRAINED = [int(label != -100) for label in ROW["labels"]]
 ROWS = {
     "TRL": ROW | LENGTHS,
     "TRL with masks": LENGTHS | {"input_ids": ROW["input_ids"], "completion_mask": TRAINED, "assistant_masks": [1] * 9},
+    "a mask of floats": LENGTHS | {"input_ids": ROW["input_ids"], "loss_mask": [*map(float, TRAINED)]},
     "TRL with padded documents": {
         "input_ids": [1, 2, 3, 0, 0, 4, 5, 6, 7, 8, 9],
         "loss_mask": [0, 0, 1, 1, 1, 1, 1, 0, 1, 0, 1],
@@ -133,6 +143,35 @@ def test_each_unread_field_beside_token_ids_is_named(ctx, tmp_path):
     [_, note] = ctx.text_dataset(write_records(tmp_path, ROW | fields), length=9, strict=True).notes
     assert has_code(note, "text_token_fields_ignored")
     assert all(repr(name) in note for name in fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "codes"),
+    [
+        ({"loss_mask": [0, 0, 1, 1, 0], "attention_mask": [1, 1, 1, 1, 0]}, []),
+        ({"loss_mask": [0, 1, 1, 0, 0], "attention_mask": [1, 1, 1, 1, 0]}, ["text_mask_shifted"]),
+        ({"assistant_masks": [0, 0, 1, 1, 0]}, []),
+        ({"loss_mask": [-100, -100, 1, 1, 1]}, ["text_mask_values"]),
+        ({"completion_mask": [0, 0, 1, 2, 2]}, ["text_mask_values"]),
+    ],
+)
+def test_masks_that_may_have_another_meaning_are_noted(ctx, tmp_path, fields, codes):
+    data = ctx.text_dataset(write_records(tmp_path, {"input_ids": [1, 2, 3, 4, 5]} | fields), length=9)
+    assert list_codes(data.notes) == codes
+
+
+@pytest.mark.parametrize(("rules", "is_legacy"), [("6", True), ("7", False)])
+def test_a_job_without_a_checkpoint_and_its_replay_keep_the_reading_of_its_release(tmp_path, rules, is_legacy):
+    storage = FolderStorage(tmp_path)
+    before = job(Phase.RUNNING, numeric_class={"rules": rules}, probe={"loss": "1"})
+    reported = {"rules": "7"}
+    assert inherit_legacy_reading(storage, work_of(before, 1, ""), reported) == is_legacy
+    after = adopt_numerics_version(before, RankReport("ready", probe=before.probe, numeric_class=reported))
+    assert inherit_legacy_reading(storage, work_of(after, 1, ""), {}) == is_legacy
+    replay = msgspec.structs.replace(work_of(job(Phase.RUNNING, numeric_class={}), 1, ""), replay="check")
+    request = ReplayRequest("source", 0, 1, False, after.numeric_class, {}, None, {}, {})
+    storage.replace(request_key(replay.job), [msgspec.msgpack.encode(request)])
+    assert inherit_legacy_reading(storage, replay, {}) == is_legacy
 
 
 def test_a_legacy_job_keeps_whole_rows_in_a_cache_of_its_own(tmp_path):

@@ -163,6 +163,13 @@ def test_the_end_token_can_be_chosen(tmp_path, create_job):
         create_job({}, tokenizer=str(tmp_path / "words")).run()
 
 
+@pytest.mark.parametrize("cell", ['"[1, 52, 7]"', "[ 1 52 ...  7]"])
+def test_token_ids_in_a_table_are_not_read_as_text(create_job, cell):
+    with pytest.raises(ProgramError, match=pattern("text_expects_untokenized")):
+        create_job({"a.csv": f"text,input_ids\n{cell},{cell}\n"}, column="input_ids").run()
+    create_job({}, "text").run()
+
+
 BAD_LINES = {'{"text": "a"\n': "text_json", '{"body": "a"}\n': "tokenize_no_field", '{"text": ["a"]}\n': "text_field"}
 
 

@@ -232,8 +232,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     `build_work` (workers/common/spec/work.py) copies the fields from the spec, except for those that these owners set:
 
-    - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `mesh_position`, `npu`, `gpu` and
-      `legacy_numerics`.
+    - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `mesh_position`, `npu`, `gpu`,
+      `legacy_numerics` and `legacy_text`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `has_hccl_failed`, `log_mib_per_hour`
       and `profile_events`.
     - The cluster, at launch: `listen`.
@@ -324,6 +324,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The node's model hub configuration, which the host fills in."""
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
+    legacy_text: bool = False
+    """The job began under release 0.6.0 or earlier, and keeps its text samples even if it has no checkpoint."""
     execution: Execution = "graph"
     is_execution_default: bool = False
     """Whether the spec leaves `execution` unset. A difference from the program's Python code then fails the job."""

@@ -138,7 +138,7 @@ def call_build(
         numeric_class=operators.numeric_class,
         vocabulary=vocabulary,
         text_loader=loader,
-        inherit_legacy_reading=partial(loader.inherit_legacy_reading, storage, work.job, operators.numeric_class),
+        inherit_legacy_reading=partial(loader.inherit_legacy_reading, storage, work, operators.numeric_class),
         load_tokens=partial(load_dataset, files),
         match_tokenizer=partial(match_tokenizer, locate=files.locate),
         make_grouped_linear=partial(GroupedLinear, operators),

@@ -1,5 +1,6 @@
 """File format detection, and one record iterator for all formats."""
 
+import json
 import re
 import tarfile
 import zlib
@@ -46,6 +47,7 @@ SUFFIXES = {
 JSON_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
 """Printed Python dicts match too, so that they are reported as invalid JSON instead of being read as prose."""
 MARKDOWN_TABLE = re.compile(r".*\n[ |:]*-[ |:-]*\n")
+JSON_TYPE = "extension<arrow.json>"
 PARQUET_BATCH_ROWS = 128
 TABLE_PROBE_LINES = 3
 
@@ -136,21 +138,22 @@ def has_tabbed_rows(path: Path) -> bool:
 
 def read_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
     """Yield a file's records. Raise ProgramError at a line that cannot be parsed."""
-    for record in scan_file(path, fields):
+    for record in scan_file(path, fields, parses_json=True):
         if record.error:
             raise record.error
         yield record
 
 
-def scan_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
+def scan_file(path: Path, fields: Collection[str], *, parses_json: bool = False) -> Iterator[Record]:
     """Yield a file's records, and one with `error` for each line that cannot be parsed.
 
-    Names that differ from one of `fields` only in case or padding are normalized.
+    Names that differ from one of `fields` only in case or padding are normalized. Without `parses_json`, values of
+    Parquet's JSON type stay text, which users' programs parse themselves.
     """
     known = {field.lower(): field for field in fields}
     record = None
     with reading(path):
-        for record in _open_reader(path, known):
+        for record in _open_reader(path, known, parses_json):
             for name in [name for name in record if name not in fields]:
                 field = known.get(name.strip().lower())
                 if field and field not in record:
@@ -160,14 +163,14 @@ def scan_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
         raise ProgramError(Reason.of("text_empty", file=path.name))
 
 
-def _open_reader(path: Path, known: Collection[str]) -> Iterator[Record]:
+def _open_reader(path: Path, known: Collection[str], parses_json: bool) -> Iterator[Record]:
     match detect_format(path, known):
         case "json":
             return read_json(path)
         case "table":
             return read_table(path, known)
         case "parquet":
-            return _read_parquet(path)
+            return _read_parquet(path, parses_json)
         case "text":
             lines = enumerate(read_lines(path), 1)
             return (Record({"text": line.rstrip("\n")}, path.name, number) for number, line in lines if line.strip())
@@ -189,10 +192,11 @@ def open_parquet(path: Source) -> Iterator[Any]:
         yield file
 
 
-def _read_parquet(path: Path) -> Iterator[Record]:
+def _read_parquet(path: Path, parses_json: bool) -> Iterator[Record]:
     number = 0
     with open_parquet(path) as file:
         row_bytes = path.stat().st_size / max(1, file.metadata.num_rows)
+        json_types = {each.name: each.type for each in file.schema_arrow if parses_json and JSON_TYPE in str(each.type)}
         for batch in file.iter_batches(PARQUET_BATCH_ROWS, use_threads=False):
             STARTUP.advance("tokenizing", max(1, round(row_bytes * len(batch))))
             STARTUP.advance("building")
@@ -200,7 +204,23 @@ def _read_parquet(path: Path) -> Iterator[Record]:
                 number += 1
                 record = Record({}, path.name, number, is_row=True)
                 record.update({name: _drop_nulls(record, value) for name, value in row.items()})
+                for name, kind in json_types.items():
+                    try:
+                        record[name] = _parse_json_values(record[name], kind)
+                    except (ValueError, RecursionError):
+                        record.error = record.reject(name, row[name], "JSON")
                 yield record
+
+
+def _parse_json_values(value: Any, kind: Any) -> Any:
+    """Parse the parts of a value whose Arrow type is JSON. `datasets` gives it to objects with different fields."""
+    if isinstance(value, str) and str(kind) == JSON_TYPE:
+        return json.loads(value)
+    if isinstance(value, list) and hasattr(kind, "value_type"):
+        return [_parse_json_values(item, kind.value_type) for item in value]
+    if isinstance(value, dict):  # in place, since `Record.structs` refers to it
+        value.update({name: _parse_json_values(item, kind.field(name).type) for name, item in value.items()})
+    return value
 
 
 def _drop_nulls(record: Record, value: Any) -> Any:

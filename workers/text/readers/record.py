@@ -91,6 +91,8 @@ class Record(dict[str, Any]):
         """Those of these fields that the model or a reward function would have got."""
         self.kept_nulls: list[str] = []
         """The null fields that the model gets."""
+        self.whole_floats: list[str] = []
+        """The fields with a value such as 5.0 that the model gets."""
 
     @classmethod
     def of_error(cls, error: ProgramError, file: str, line: int) -> "Record":

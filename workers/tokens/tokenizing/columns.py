@@ -1,5 +1,6 @@
 """Resolution of `--column` to a field of a record, which may be nested in JSON objects or Parquet structs."""
 
+import re
 import reprlib
 from collections.abc import Iterator, Mapping
 from functools import reduce
@@ -15,6 +16,9 @@ from workers.text.readers.record import Record, is_missing
 
 MAX_LISTED_FIELDS = 12
 MAX_LISTED_DEPTH = 4
+TOKEN_COLUMN = re.compile(r"(.*[._])?(ids|tokens|labels)", re.IGNORECASE)
+PRINTED_INTEGERS = re.compile(r"\s*\[\s*-?\d[-\d\s,.]*\]\s*")
+"""A list as JSON, Python or NumPy prints it, which is how a table stores one."""
 
 
 def get_text(record: Record, column: str) -> str:
@@ -24,6 +28,8 @@ def get_text(record: Record, column: str) -> str:
     value = record[column] if column in record else _get_nested(record, column)
     if isinstance(value, bytes) and not has_control_bytes(value[:CHUNK_BYTES]):
         value = value.decode("utf-8", MARK_INVALID)  # Parquet writers may omit a string column's annotation
+    if TOKEN_COLUMN.fullmatch(column) and PRINTED_INTEGERS.fullmatch(str(value)):
+        raise record.reject(column, value, Reason.of("text_expects_untokenized"))
     if isinstance(value, str):
         if INVALID in value:
             raise ProgramError(Reason.of("text_encoding", where=record.location, encoding="UTF-8"))
