@@ -76,16 +76,22 @@ def members(
 def together(ranks: list[Rank], act: Callable[[Rank, Group], Any]) -> list[Any]:
     """Form the group with one thread per member and run `act` in each. Exceptions are returned as results."""
     results: dict[int, Any] = {}
+    has_left_rendezvous = {rank.rank: threading.Event() for rank in ranks}
 
     def one(rank: Rank) -> None:
         try:
             group = form_group(rank.plan, rank.rank, rank.listener, LIMIT)
+            has_left_rendezvous[rank.rank].set()
             try:
                 results[rank.rank] = act(rank, group)
+                # Real ranks begin with a collective. Without one, a peer that still connects would see this one leave.
+                for event in has_left_rendezvous.values():
+                    event.wait()
             finally:
                 group.close()
         except Exception as error:  # noqa: BLE001 - the test inspects it
             results[rank.rank] = error
+            has_left_rendezvous[rank.rank].set()
 
     threads = [threading.Thread(target=one, args=(rank,)) for rank in ranks]
     for thread in threads:
