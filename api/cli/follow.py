@@ -22,6 +22,7 @@ from api.cli.render import (
     to_local_time,
     with_code,
 )
+from api.cli.shell import require_live_service
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_transient
 from api.responses import TERMINAL_PHASES
@@ -217,6 +218,7 @@ def follow_drill(client: Client, job: str, number: int, console: Console) -> Jso
         shown = len(drill["strikes"])
         if drill["ended"] is not None:
             break
+        require_live_service(client, client.job(job))
         time.sleep(DRILL_POLL_SECONDS)
     _await_checkpoint(client, job, number)
     # A cancelled job has no final weights to compare.

@@ -52,6 +52,7 @@ from api.cli.shell import (
     err,
     out,
     print_json,
+    require_live_service,
     show,
     subcommand,
     suggest,
@@ -242,7 +243,9 @@ def logs(
     is_over = not follow
     while not is_over:
         # Read the phase before the logs, so that no final line is missed.
-        is_over = client.job(job)["phase"] in TERMINAL_PHASES
+        status = client.job(job)
+        require_live_service(client, status)
+        is_over = status["phase"] in TERMINAL_PHASES
         while rows := client.rows(job, "logs", after=last, **wanted):
             _print_lines(rows, as_json)
             last = rows[-1]["id"]

@@ -1,7 +1,13 @@
 """Every command that a message advises works in a home directory of `muster launch`, or cannot be advised there."""
 
 import ast
+import os
 import re
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 from typer.testing import CliRunner
@@ -89,3 +95,15 @@ def test_the_advised_commands_work_on_a_login_node(home):
 def test_a_login_node_does_not_wait_for_a_job(home):
     with _clients, pytest.raises(ValueError, match=pattern("launch_job_waits", job="mine")):
         connect().wait("mine")
+    with patch("api.cli.read.time", Mock(sleep=Mock(side_effect=AssertionError))):
+        assert has_code(muster("logs", "mine", "--follow")[1], "launch_job_waits", job="mine")
+
+
+@pytest.mark.slow
+def test_a_full_disk_under_the_output_changes_no_exit_code(home):
+    assert muster("pause", "mine")[0] == 0
+    command = [sys.executable, "-m", "api.cli", "launch", "--home", home]
+    surplus = {"MA_NUM_HOSTS": "1", "RANK_ID": "1", "RANK_SIZE": "2", "ASCEND_DEVICE_ID": "1"}
+    with Path("/dev/full").open("w") as full:
+        run = partial(subprocess.run, command, stdout=full, stderr=full, cwd=ROOT, check=False)
+        assert [run().returncode, run(env=os.environ | surplus).returncode] == [3, 0]
