@@ -64,6 +64,8 @@ class JobState:
 
     job: Job
     continuation: Continuation
+    last_run: int
+    """The latest generation that has trained or, if Muster has seen none of the job's steps, that has started."""
 
 
 @contextmanager
@@ -115,11 +117,12 @@ def _take_over(settings: Settings, *, is_loaded: bool = False) -> list[Section]:
 
 def _fence_generations(settings: Settings) -> None:
     """Skip the numbers that a suspended allocation may use once it wakes, so that the next seal fences them all."""
+    why = Reason.of("launch_fenced")
     with disposing(open_engine(settings.database_url)) as engine:
         store = JobStore(engine, term=0)
         for job in store.versions():
             last = store.load(job).snapshot.last
-            ReferenceStore(engine).skip_generations(job, last + FENCED_GENERATIONS, utc_now())
+            ReferenceStore(engine).skip_generations(job, last + FENCED_GENERATIONS, utc_now(), why)
 
 
 def _end_cancelled_jobs(settings: Settings) -> None:
@@ -210,13 +213,23 @@ def load_jobs(settings: Settings) -> dict[str, JobFiles]:
 def load_state(settings: Settings, job: str) -> JobState:
     """Return a job's state, without the service."""
     with disposing(open_engine(settings.database_url)) as engine:
-        return JobState(Queries(engine, engine).load(job), ContinuationStore(engine).load(job))
+        queries = Queries(engine, engine)
+        row = queries.load(job)
+        started = (each for each in queries.generations(job) if each["live_at"] and not each["is_closing"])
+        runs = (each["number"] for each in started if not row.step or each["ended_step"] != each["from_step"])
+        return JobState(row, ContinuationStore(engine).load(job), max(runs, default=0))
 
 
 def load_lines(settings: Settings, job: str, after: int) -> Rows:
     """Return the next page of rank 0's log lines, without the service."""
     with disposing(open_engine(settings.database_url)) as engine, disposing(open_engine(settings.metrics_url)) as bulk:
         return Queries(engine, bulk).lines(job, Wanted(after=after), rank=0, generation=None)
+
+
+def mark_queued(settings: Settings, job: str) -> None:
+    """Say that a job waits for the next allocation. Its controller has only seen the nodes shut down."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        ReferenceStore(engine).set_wait_reason(job, Reason.of("launch_queued", folder=str(settings.home)))
 
 
 def set_paused(settings: Settings, jobs: Sequence[str], *, is_paused: bool) -> None:

@@ -1,12 +1,12 @@
 """A record of each allocation's progress, from which `muster launch` decides whether to ask for another one."""
 
 import json
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from service.control.state.continuation import Continuation, Source
+from service.control.state.continuation import UNHOOKED_CODES, Continuation, Source
 from service.settings import write_private
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Reason, kinds_in
 
 FILE = "progress.json"
 MAX_IDLE_ALLOCATIONS = 3
@@ -27,6 +27,8 @@ class Progress:
     """The consecutive allocations that have kept no progress, including one that has not ended."""
     is_released: bool = False
     """Whether the latest allocation has stopped all of its processes. Otherwise it was killed, or is suspended."""
+    last_run: int = 0
+    """See `JobState.last_run`."""
 
 
 def load_progress(home: Path) -> Progress:
@@ -42,15 +44,23 @@ def save_progress(home: Path, progress: Progress) -> None:
     write_private(home / FILE, json.dumps(asdict(progress), indent=2))
 
 
-def update_progress(before: Progress, job: str, now: Continuation) -> Progress:
-    """Return the record for a job's current continuation."""
-    is_reset = _has_advanced(before, now) if before.job == job else bool(before.job)
+def update_progress(before: Progress, job: str, now: Continuation, last_run: int, *, is_opaque: bool) -> Progress:
+    """Return the record for a job's current continuation.
+
+    `is_opaque` means that the job has `resume: script`, and that Muster has seen none of its steps.
+    """
+    if before.job != job:
+        is_reset = bool(before.job)
+    elif now.source is Source.SCRIPT:  # its steps may count from 0 in every run
+        is_reset = last_run > before.last_run and bool(now.keeps_progress)
+    else:
+        is_reset = last_run > before.last_run if is_opaque else _has_advanced(before, now)
     idle = 0 if is_reset else before.idle_allocations
-    return replace(before, job=job, step=now.step or 0, reached_step=now.reached_step, idle_allocations=idle)
+    return Progress(job, now.step or 0, now.reached_step, idle, before.is_released, last_run)
 
 
 def _has_advanced(before: Progress, now: Continuation) -> bool:
-    if now.source in (Source.SCRIPT, Source.OUTPUT):
+    if now.source is Source.OUTPUT:
         return now.reached_step > before.reached_step
     if now.is_rerun:
         return now.reached_step > RERUN_GAIN * before.reached_step
@@ -59,14 +69,15 @@ def _has_advanced(before: Progress, now: Continuation) -> bool:
 
 def explain_futility(idle: int, continuation: Continuation, *, is_time_limit: bool) -> Reason:
     """Return why another allocation would get no further after `idle` without progress, or an empty message."""
-    if not idle:
-        return NOTHING
     starts_over = continuation.keeps_progress is False
-    if continuation.is_rerun and starts_over and continuation.reached_step:
-        return Reason.of("launch_futile_rerun")
+    is_from_beginning = continuation.source is Source.BEGINNING
+    if is_from_beginning and continuation.is_rerun and starts_over and continuation.reached_step:
+        # Only a restart shows whether a custom loop resumes from files that Muster does not take for checkpoints.
+        is_certain = is_time_limit and kinds_in(continuation.why).isdisjoint(UNHOOKED_CODES)
+        return Reason.of("launch_futile_rerun") if idle or is_certain else NOTHING
     # A job that has kept progress before may have lost this allocation to an outage.
-    if idle < MAX_IDLE_ALLOCATIONS and not (is_time_limit and (starts_over or idle > 1)):
+    if not idle or (idle < MAX_IDLE_ALLOCATIONS and not (is_time_limit and (starts_over or idle > 1))):
         return NOTHING
-    if continuation.is_rerun and not continuation.reached_step:
+    if is_from_beginning and continuation.is_script and not continuation.reached_step:
         return Reason.of("launch_futile_no_steps", count=idle)
     return Reason.of("launch_futile_idle", count=idle)

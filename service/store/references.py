@@ -20,7 +20,7 @@ from service.store.rows import columns_of
 from service.store.tables.cleanup import job_storage, tombstones
 from service.store.tables.identity import team_secrets
 from service.store.tables.webhooks import webhooks
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint
 
@@ -115,14 +115,14 @@ class ReferenceStore(Repository):
                     values = {"number": entry.number, "step": entry.step, "generation": entry.generation}
                     connection.execute(sa.insert(t.checkpoints).values(job=job, at=now, **values))
 
-    def skip_generations(self, job: str, newest: int, now: datetime) -> None:
+    def skip_generations(self, job: str, newest: int, now: datetime, why: Reason = NOTHING) -> None:
         """Make a job continue after `newest`, the latest generation in its lineage.
 
         A reused number would find its old seal and resume from an old checkpoint, and the later seals would invalidate
         the checkpoints that it saves.
         """
         rows = t.generations.c
-        reason = Reason.of("database_restored")
+        reason = why or Reason.of("database_restored")
         ended = {"state": GenerationState.ENDED.value, "ended_at": now, "outcome": RESTORED}
         ended |= columns_of("cause", reason)
         launching = (t.jobs.c.id == job, t.jobs.c.phase == Phase.LAUNCHING.value, t.jobs.c.generation <= newest)
@@ -136,6 +136,12 @@ class ReferenceStore(Repository):
                 connection.execute(
                     sa.insert(t.generations).values(hosts=[], addresses=[], seconds={}, **values, **ended)
                 )
+
+    def set_wait_reason(self, job: str, why: Reason) -> None:
+        """Replace the reason of a waiting job while no controller runs."""
+        is_waiting = (t.jobs.c.id == job, t.jobs.c.phase == Phase.WAITING.value)
+        with writing(self._engine) as connection:
+            connection.execute(sa.update(t.jobs).where(*is_waiting).values(**columns_of("reason", why)))
 
     def release_inputs(self) -> None:
         """Resume the collection of unused inputs."""

@@ -28,7 +28,7 @@ from service.presence import is_launch_home
 from service.settings import Settings, read_token
 from service.store.references import JobFiles
 from workers.common.errors import StorageError
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.common.release import RELEASE, parse_release
 
 POLL_SECONDS = 1.0
@@ -175,9 +175,13 @@ def _begin_allocation(head: Head, wanted: Record | None) -> None:
 
 
 def _observe_progress(head: Head) -> Continuation:
-    continuation = NOT_SUBMITTED if head.job is None else launch_home.load_state(head.settings, head.job).continuation
-    head.progress = update_progress(head.progress, head.job or "", continuation)
-    return continuation
+    if head.job is None:
+        head.progress = update_progress(head.progress, "", NOT_SUBMITTED, 0, is_opaque=False)
+        return NOT_SUBMITTED
+    state = launch_home.load_state(head.settings, head.job)
+    is_opaque = state.job.spec.resume == "script" and not state.job.step
+    head.progress = update_progress(head.progress, head.job, state.continuation, state.last_run, is_opaque=is_opaque)
+    return state.continuation
 
 
 def _release_jobs(head: Head) -> None:
@@ -200,7 +204,13 @@ def _end_allocation(head: Head) -> tuple[int, str]:
     settings = head.settings
     _release_jobs(head)
     _print_last_lines(head)
-    code, text = _choose_outcome(head, _observe_progress(head))
+    earlier_run = head.progress.last_run
+    continuation = _observe_progress(head)
+    if head.progress.last_run > earlier_run and kind_of(head.obstacle) == "launch_no_capacity":
+        head.obstacle = NOTHING  # the job has trained on these nodes, so it has lost one of them
+    code, text = _choose_outcome(head, continuation)
+    if code == UNFINISHED and head.job is not None:
+        launch_home.mark_queued(settings, head.job)
     # Whoever runs the command after a refusal has had a reason to.
     idle = head.progress.idle_allocations if code == UNFINISHED else 0
     try:
@@ -224,7 +234,8 @@ def _print_last_lines(head: Head) -> None:
 def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
     """Return UNFINISHED only if another allocation can be expected to get further."""
     stop = head.node.stop
-    why = explain_futility(head.progress.idle_allocations, continuation, is_time_limit=not stop.is_signalled)
+    is_time_limit = stop.is_due and not stop.is_signalled
+    why = explain_futility(head.progress.idle_allocations, continuation, is_time_limit=is_time_limit)
     if head.job is None:
         if not stop.is_due:
             return REFUSED, "no job was submitted"
@@ -238,8 +249,7 @@ def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
         return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(head.settings.home))
     if head.obstacle:
         return REFUSED, head.obstacle
-    is_unobservable = row.spec.resume == "script" and not row.step  # its user has said that it resumes itself
-    if not why or is_unobservable:
+    if not why:
         return UNFINISHED, f"job {job.label} needs another allocation; {continuation.describe()}"
     text = Reason.of("launch_no_progress", job=job.id, why=why, continuation=continuation.describe())
     return REFUSED, f"{text}\nlast state: {head.last_reason}" if head.last_reason else text

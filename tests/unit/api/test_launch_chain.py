@@ -5,6 +5,7 @@ import re
 import subprocess
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import count
 from random import Random
 from unittest.mock import Mock, patch
 
@@ -20,7 +21,7 @@ from service.control.state.continuation import Continuation, Source
 from service.errors import StorageMismatch
 from service.install import launch_home
 from service.install.allocation import Allocation
-from service.install.launch_progress import Progress, explain_futility, update_progress
+from service.install.launch_progress import Progress, explain_futility, load_progress, update_progress
 from service.install.local_folder import creating_local_folder
 from service.settings import Settings
 from service.store.engine import disposing, open_engine, writing
@@ -34,7 +35,7 @@ from tests.messages import has_code
 from tests.service_fixture import TINY
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.packing import pack
-from workers.common.messages.reason import kind_of
+from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, key, read_lineage, select_valid_checkpoints
 from workers.common.wire.reports import Record
@@ -47,9 +48,24 @@ def saved(step):
     return Continuation(Source.CHECKPOINT if step else Source.BEGINNING, step, step + 3, keeps_progress=step > 0)
 
 
-def rerun(reached, keeps_progress):
-    source, step = (Source.SCRIPT, None) if keeps_progress else (Source.BEGINNING, 0)
-    return Continuation(source, step, reached, keeps_progress, is_script=True, is_rerun=True)
+def rerun(reached, keeps_progress, why=NOTHING):
+    return Continuation(Source.BEGINNING, 0, reached, keeps_progress, is_script=True, is_rerun=True, why=why)
+
+
+def resumed(reached, *, has_saved=True):
+    return Continuation(Source.SCRIPT, None, reached, has_saved, is_script=True, is_rerun=True)
+
+
+def judge(allocations, *, is_opaque=False, last_runs=None):
+    """Return each allocation's verdict. By default, the job runs in all of them."""
+    progress = Progress("job")
+    verdicts = []
+    for last_run, (is_time_limit, continuation) in zip(last_runs or count(1), allocations, strict=False):
+        progress = replace(progress, idle_allocations=progress.idle_allocations + 1)
+        progress = update_progress(progress, "job", continuation, last_run, is_opaque=is_opaque)
+        why = explain_futility(progress.idle_allocations, continuation, is_time_limit=is_time_limit)
+        verdicts.append(kind_of(why) or "")
+    return verdicts
 
 
 CHAINS = {
@@ -59,12 +75,27 @@ CHAINS = {
     "a long startup without a known limit": ([(SIGNAL, saved(0))] * 3, "launch_futile_idle"),
     "a later crash loop": ([(LIMIT, saved(9))] * 3, "launch_futile_idle"),
     "a rerun": ([(LIMIT, rerun(251, None)), (SIGNAL, rerun(298, False))], "launch_futile_rerun"),
-    "a script that resumes itself": ([(LIMIT, rerun(300, None)), *((LIMIT, rerun(n, True)) for n in (500, 510))], ""),
-    "its preemption before it saves": (
-        [(SIGNAL, rerun(20, None)), (LIMIT, rerun(300, False)), (LIMIT, rerun(500, True))],
+    "a script that resumes itself": ([(LIMIT, rerun(300, None)), (LIMIT, resumed(500)), (LIMIT, resumed(510))], ""),
+    "one that counts from 0 in every run": ([(LIMIT, rerun(300, None)), *[(LIMIT, resumed(300))] * 4], ""),
+    "one without steps that resumes itself": ([(LIMIT, rerun(0, None)), *[(LIMIT, resumed(0))] * 4], ""),
+    "its preemption soon after loading": (
+        [(LIMIT, resumed(300)), (SIGNAL, resumed(300, has_saved=False)), (LIMIT, resumed(600))],
         "",
     ),
-    "a script that saves too rarely": ([(LIMIT, rerun(300, True))] * 3, "launch_futile_idle"),
+    "a rerun that a whole allocation does not finish": ([(LIMIT, rerun(251, False))], "launch_futile_rerun"),
+    "a custom loop with files of its own format": (
+        [(LIMIT, rerun(251, False, Reason.of("heard_resume_own_loop"))), (LIMIT, resumed(500))],
+        "",
+    ),
+    "its preemption before it saves": (
+        [(SIGNAL, rerun(20, False)), (LIMIT, rerun(300, None)), (LIMIT, resumed(500))],
+        "",
+    ),
+    "a script that saves too rarely": (
+        [(LIMIT, resumed(300)), (LIMIT, resumed(301, has_saved=False))],
+        "launch_futile_idle",
+    ),
+    "a script without hooks or steps": ([(LIMIT, replace(rerun(0, False), is_rerun=False))], "launch_futile_no_steps"),
     "a script without steps": ([(LIMIT, rerun(0, None))] * 2, "launch_futile_no_steps"),
 }
 
@@ -72,13 +103,18 @@ CHAINS = {
 @pytest.mark.parametrize("name", CHAINS)
 def test_only_allocations_without_progress_end_a_chain(name):
     allocations, last = CHAINS[name]
-    progress = Progress("job")
-    verdicts = []
-    for is_time_limit, continuation in allocations:
-        progress = replace(progress, idle_allocations=progress.idle_allocations + 1)
-        progress = update_progress(progress, "job", continuation)
-        verdicts.append(kind_of(explain_futility(progress.idle_allocations, continuation, is_time_limit=is_time_limit)))
-    assert [verdict or "" for verdict in verdicts] == [""] * (len(allocations) - 1) + [last]
+    assert judge(allocations) == [""] * (len(allocations) - 1) + [last]
+
+
+def test_a_script_that_resumes_itself_needs_a_run_in_the_allocation():
+    assert judge([(LIMIT, resumed(300))] * 3, last_runs=[1, 1, 1]) == ["", "", "launch_futile_idle"]
+
+
+def test_resume_script_is_trusted_only_without_evidence_against_it():
+    unseen = [(LIMIT, rerun(0, False))] * 4
+    assert not any(judge(unseen, is_opaque=True))
+    assert judge(unseen[:1], is_opaque=True, last_runs=[0]) == ["launch_futile_no_steps"]
+    assert judge([(LIMIT, resumed(0, has_saved=False))], is_opaque=True) == ["launch_futile_idle"]
 
 
 @pytest.fixture
@@ -162,10 +198,24 @@ def test_a_chain_names_its_step_and_ends_after_three_idle_allocations(home):
     code, text = allocate(home, train)
     step = str(list_checkpoints(home)[-1].step)
     assert (code, has_code(text, "continues_from_checkpoint", step=step)) == (75, True), text
+    assert json.loads(CliRunner().invoke(app, ["jobs", "--json"]).stdout)[0]["reason_parts"]["kind"] == "launch_queued"
     assert [allocate(home, idle)[0] for _ in range(4)] == [75, 75, 3, 75]
     assert allocate(home, train)[0] == 75
     generations = [entry.generation for entry in list_checkpoints(home)]
     assert generations[-1] - generations[0] < launch_home.FENCED_GENERATIONS, "an orderly end needs no fence"
+
+
+@pytest.mark.slow
+def test_a_wait_for_capacity_ends_the_chain_only_if_the_job_has_not_trained(home):
+    def wait_for_capacity(run, head):
+        status = {"id": "mine", "phase": "WAITING", "desired_paused": False, "reason": "needs 2 nodes"}
+        launch_head._note_obstacle(head, status | {"reason_parts": {"kind": "needs"}}, waited=301)
+
+    assert allocate(home, lambda *both: [train(*both), wait_for_capacity(*both)])[0] == 75
+    last_run = load_progress(home).last_run
+    code, text = allocate(home, wait_for_capacity)
+    assert (code, has_code(text, "launch_no_capacity")) == (3, True), text
+    assert load_progress(home).last_run == last_run > 0
 
 
 @pytest.mark.slow
@@ -259,6 +309,8 @@ def test_a_suspended_allocation_neither_rewinds_nor_fences_its_successor(home):
     code, text = allocate(home, train_and_wake_late)
     assert (code, has_code(text, "launch_home_lost")) == (3, True), text
     assert results[0][-1] == results[1][-1]
+    with launch_home.loading_home(home) as settings, disposing(open_engine(settings.database_url)) as engine:
+        assert any(has_code(row["why"], "launch_fenced") for row in Queries(engine, engine).generations("mine"))
 
 
 @pytest.mark.slow
