@@ -275,14 +275,16 @@ def _leave_full_disks(draft: Draft) -> bool:
 
 
 def _select_notes(reports: list[RankReport], *, is_first: bool) -> list[Reason]:
-    """Return a program's notes once per job. Only a rank that starts later notices added files.
+    """Return a program's notes once per job. A rank that starts later can have further notes on the data.
 
-    The store drops a note that the job already has.
+    It notices added files, and its release may check text records for more. The store drops a note that the job has.
     """
     if is_first:
         return [*map(Reason.recognize, merge_notes(reports))]
     notes = dict.fromkeys(note for report in reports for note in report.notes)
-    return [note for note in map(Reason.recognize, notes) if kind_of(note) == "tokens_added_ignored"]
+    return [
+        note for note in map(Reason.recognize, notes) if kind_of(note).startswith(("tokens_added_ignored", "text_"))
+    ]
 
 
 def _go_live(draft: Draft, reports: list[RankReport]) -> None:

@@ -267,9 +267,13 @@ def test_what_ranks_note_of_their_program_is_an_event_once_a_job() -> None:
     assert [f"NOTE {note}" in texts(decision) for decision in told] == [True, False]
 
 
-def test_a_rank_that_starts_later_reports_added_files() -> None:
+@pytest.mark.parametrize(
+    "added",
+    [Reason.of("tokens_added_ignored", files="b.bin"), Reason.of("text_rows_not_split", count=1, total=2, where="a")],
+    ids=["added files", "packed rows after an upgrade"],
+)
+def test_a_rank_that_starts_later_reports_new_notes_on_the_data(added) -> None:
     old = Reason.of("note_label_column", column="a")
-    added = Reason.of("tokens_added_ignored", files="b.bin")
     seen = {1: report(1, step=0, notes=(old,)), 2: report(2, step=0, notes=(old, added))}
     snapshot = Snapshot(job(Phase.LAUNCHING, generation=1), generation(seal=1), two_hosts(), last=1)
     decision = decide(replace(snapshot, before=live()), ROOM, Seen(seen), SOON, lambda: "ab" * 32)
