@@ -4,10 +4,13 @@ import shutil
 
 import pytest
 
+from service.control.state.continuation import ResumeDecision, Source, find_continuation
+from tests.builders import at
 from tests.eventually import eventually
 from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
 from tests.resume.test_object_store import S3Job
 from tests.s3_server import run_moto
+from tests.unit.service.test_scripts import script
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.protocol import Cadence, Plan
 from workers.data.outputs import list_output_files
@@ -16,7 +19,7 @@ from workers.snapshot.keeping import KEPT_FOLDER
 pytestmark = pytest.mark.mindspore
 
 SCRIPT = ROOT / "tests/programs/scripts/saving/train.py"
-OTHER_WAYS = ["per_minutes", "best", "cleared", "cleared_by_a_command", "own_loop", "silent_loop"]
+OTHER_WAYS = ["per_minutes", "best", "cleared", "cleared_by_a_command", "own_loop", "silent_loop", "with_baseline"]
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +119,14 @@ def test_a_stopped_script_reports_that_it_has_no_checkpoint_or_ignores_them(new_
     job = new_job("rotation").run("pause", "0/step-3")
     assert last_decision(job) & {"own_checkpoints_rule", "own_checkpoints_ignored"} == {"own_checkpoints_rule"}
     assert "own_checkpoints_ignored" in last_decision(job.run("pause", "0/step-3"))
+
+
+@pytest.mark.parametrize(("shape", "source"), [("with_baseline", Source.BEGINNING), ("resuming_model", Source.SCRIPT)])
+def test_a_script_resumes_itself_only_if_it_trains_the_weights_that_it_has_read(new_job, shape, source):
+    job = new_job(shape).run("pause", "0/step-3").run("pause", "0/step-3")
+    decision = ResumeDecision(True, Reason("text", job.events[-1].name_parts), at(0))
+    found = find_continuation(script(), 3, None, [decision])
+    assert (found.source, found.keeps_progress) == (source, source is Source.SCRIPT)
 
 
 def stop_loop(job, point):

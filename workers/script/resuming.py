@@ -41,6 +41,8 @@ class Resumer:
         self._earlier = msgspec.convert(attempt.start.head.get("trainings", ()), tuple[Place, ...])
         self._state: PythonState | None = None
         self._inputs = ""
+        self._has_first_weights = False
+        """Whether this is the first call, and its weights are those of the first attempt."""
         self._generation = 0
         """The generation of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
         self._is_restoring = attempt.work.resume != "script"
@@ -82,11 +84,22 @@ class Resumer:
             request = f"{call.epochs} {call.start.steps}"
             first_request = self._files.first_values.recall(f"request on {self._ranks} ranks", request)
             self._attempt.has_moved_start = request != first_request
+        self._has_first_weights = index == 0 and self._is_restoring and self._compare_first_weights()
         if self.repeats_first_attempt:
             self.repeats_first_attempt = self._agree_on_repetition(index, call)
         resumption = self._choose_resumption(index, call) if self._is_restoring else None
         self._is_restoring = resumption is not None and resumption.place.is_over
         return resumption
+
+    def _compare_first_weights(self) -> bool:
+        """Return whether the script starts from its first attempt's weights, whichever files it has read."""
+        keeper = self._attempt.keeper
+        has_read = self._files.stale_read or (keeper is not None and keeper.loaded is not None)
+        weights = self._cells.digest()
+        is_same = self._files.first_values.recall("weights", "" if has_read else weights) == weights
+        if is_same and keeper is not None:
+            keeper.loaded = None
+        return is_same
 
     def _agree_on_repetition(self, index: int, call: Call) -> bool:
         """Return whether no rank has read an earlier attempt's output, or has changed its first call."""
@@ -133,7 +146,8 @@ class Resumer:
     def _detect_own_resume(self, call: Call, stored: Stored | None) -> str:
         is_overridden = self._attempt.work.resume == "muster"
         if self._files.stale_read and not is_overridden:
-            return compact("heard_resume_reads_own_output", self._files.stale_read)
+            code = "heard_resume_reads_and_restarts" if self._has_first_weights else "heard_resume_reads_own_output"
+            return compact(code, self._files.stale_read)
         if stored is None:
             return ""
         before = stored.snapshot

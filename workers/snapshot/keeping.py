@@ -5,6 +5,7 @@ it into `KEPT_FOLDER`. That copy is deleted once the script has saved a checkpoi
 """
 
 import contextlib
+import filecmp
 import os
 import shutil
 import stat
@@ -17,9 +18,13 @@ from typing import Any, Protocol
 
 from workers.common.messages.reason import Reason
 from workers.snapshot.files import FileTracker, read_stamp
-from workers.snapshot.saves import CHECKPOINT_SUFFIXES, SavedFile, SaveJournal
+from workers.snapshot.saves import CHECKPOINT_SUFFIXES, MINDSPORE_SUFFIXES, SavedFile, SaveJournal
 
 KEPT_FOLDER = ".muster-kept"
+KEPT_SUFFIX = ".kept"
+"""Added to a kept file that the script deletes, as a recursive search for checkpoints finds it too."""
+FILES_PER_SAVE = 16
+"""A release visits every guarded file, so a script that writes many small files pays for only this many per save."""
 COMMAND_EVENTS = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen"})
 """Another program may delete any file."""
 EVENTS = COMMAND_EVENTS | {"open", "os.remove", "os.rename", "os.truncate"}
@@ -58,6 +63,7 @@ class CheckpointKeeper:
         """Those that are still in their place, with their size and modification time."""
         self._last_save: SavedFile | None = None
         self._unfinished: list[SavedFile] = []
+        self._unreleased: list[SavedFile] = []
         self._has_stepped = False
         self.loaded: SavedFile | None = None
         """The latest checkpoint of an earlier run that the script has read before its first step."""
@@ -84,7 +90,7 @@ class CheckpointKeeper:
         found = []
         folders: dict[tuple[int, Path], SavedFile] = {}
         for save in sorted(versions.values(), key=lambda save: (save.generation, save.step, save.ordinal)):
-            places = [self._locate_kept(save), *([self._workdir / save.name] if latest[save.name] is save else ())]
+            places = [*self._list_kept(save), *([self._workdir / save.name] if latest[save.name] is save else ())]
             if any(map(os.path.isfile, places)):
                 found.append(save)
                 folders |= {(save.generation, place.parent): save for place in places}
@@ -113,7 +119,7 @@ class CheckpointKeeper:
             if event in COMMAND_EVENTS:
                 self._link_all()
             elif event == "os.remove":
-                self._keep(_resolve(args[0], args[1]))
+                self._observe_removal(_resolve(args[0], args[1]), is_by_path=args[1] in (None, -1))
             elif event == "os.rename":
                 self._observe_rename(_resolve(args[0], args[2]), _resolve(args[1], args[3]), is_script=is_script)
             else:
@@ -141,6 +147,12 @@ class CheckpointKeeper:
             if save is not None and (self.loaded is None or self.loaded.is_passed_by(save)):
                 self.loaded = save
 
+    def _observe_removal(self, path: str, *, is_by_path: bool) -> None:
+        self._keep(path)
+        is_kept = path.startswith(f"{self._workdir / KEPT_FOLDER}/") and path.endswith(CHECKPOINT_SUFFIXES)
+        if is_kept and is_by_path:  # `shutil.rmtree` uses descriptors, and fails if a folder gets another file
+            _preserve(Path(path), Path(path + KEPT_SUFFIX), needs_copy=False)
+
     def _observe_rename(self, source: str, target: str, *, is_script: bool) -> None:
         is_folder = bool(source) and Path(source).is_dir()
         moved = [path for path in self._guarded if path.startswith(f"{source}/")] if is_folder else [source]
@@ -155,7 +167,6 @@ class CheckpointKeeper:
     def _record_save(self, path: str) -> None:
         if not path.endswith(CHECKPOINT_SUFFIXES):
             return
-        self._resumable.pop(path, None)
         step = self._count_steps(is_in_step=self._progress.has_hooks)
         if not step:  # without steps, only the next save shows that the previous one is complete
             self._release(self._journal.read_new())
@@ -164,11 +175,14 @@ class CheckpointKeeper:
         self._journal.append(self._last_save)
 
     def _count_steps(self, *, is_in_step: bool = False) -> int:
-        """Return the steps that the current weights have had, including those of a checkpoint that the script read."""
+        """Return the steps that the current weights have had, including those of a checkpoint that the script read.
+
+        Printed steps are taken as they are, because the script may have read the checkpoint only to evaluate it.
+        """
         progress = self._progress
         if not progress.has_begun_training:
             return 0
-        first = max(progress.entered, self.loaded.step if self.loaded else 0)
+        first = max(progress.entered, self.loaded.step if self.loaded and progress.has_hooks else 0)
         return first + progress.step - progress.entered + is_in_step
 
     def _name(self, path: str) -> str:
@@ -177,8 +191,13 @@ class CheckpointKeeper:
     def _locate_kept(self, save: SavedFile) -> Path:
         return self._workdir / KEPT_FOLDER / f"generation-{save.generation}" / save.name.lstrip("/")
 
+    def _list_kept(self, save: SavedFile) -> tuple[Path, Path]:
+        kept = self._locate_kept(save)
+        return kept, kept.with_name(kept.name + KEPT_SUFFIX)
+
     def _keep(self, path: str, *, needs_copy: bool = False) -> None:
         """Keep a guarded file that is about to change. A hard link does not survive a write in place."""
+        self._resumable.pop(path, None)
         if path not in self._guarded:
             return
         save, stamp = self._guarded[path]
@@ -224,20 +243,32 @@ class CheckpointKeeper:
         with self._working(), contextlib.suppress(OSError):
             step = self._count_steps(is_in_step=self._progress.has_hooks)
             self._report_lost()
-            self._drop([save for save in self._ahead if save.step <= step])
+            self._drop([save for save in self._ahead if save.step <= step or self._is_duplicate(save)])
+
+    def _is_duplicate(self, save: SavedFile) -> bool:
+        """Return whether the script has written a kept file again, as one that skips finished work does early."""
+        paths = (self._locate_kept(save), self._workdir / save.name)
+        return all(map(Path.is_file, paths)) and filecmp.cmp(*paths, shallow=False)
 
     def _release(self, saves: Iterable[SavedFile]) -> None:
-        if saves := [save for save in saves if save.name]:
+        saves = [save for save in saves if save.name]
+        if not saves or not self._ahead:
+            return
+        self._unreleased += saves
+        has_weights = any(save.name.endswith(MINDSPORE_SUFFIXES) for save in saves)
+        if has_weights or len(self._unreleased) * FILES_PER_SAVE >= len(self._ahead):
+            furthest = max(self._unreleased, key=lambda save: (save.step, save.ordinal))
+            self._unreleased.clear()
             self._report_lost()
-            self._drop([earlier for earlier in self._ahead if any(map(earlier.is_passed_by, saves))])
+            self._drop([earlier for earlier in self._ahead if earlier.is_passed_by(furthest)])
 
     def _drop(self, passed: Sequence[SavedFile]) -> None:
         dropped = set(passed)
         self._ahead = [save for save in self._ahead if save not in dropped]
         self._guarded = {path: entry for path, entry in self._guarded.items() if entry[0] not in dropped}
         for save in passed:
-            kept = self._locate_kept(save)
-            kept.unlink(missing_ok=True)
+            for kept in self._list_kept(save):
+                kept.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # this ends at the first folder that has other files
                 for folder in kept.parents[: len(kept.parents) - len(self._workdir.parents) - 1]:
                     folder.rmdir()
@@ -255,9 +286,14 @@ class CheckpointKeeper:
 
 
 def _select_trained(saves: Sequence[SavedFile]) -> list[SavedFile]:
-    """Return the saves during training. Earlier ones are caches or converted weights, but only steps tell which."""
+    """Return the saves that may have trained weights.
+
+    Saves before training are caches or converted weights, but only steps tell which those are. Beside checkpoints in
+    MindSpore's formats, other files have caches, metrics or optimizer state.
+    """
     counted = {(save.generation, save.rank) for save in saves if not save.name}
-    return [save for save in saves if save.name and (save.step or (save.generation, save.rank) not in counted)]
+    trained = [save for save in saves if save.name and (save.step or (save.generation, save.rank) not in counted)]
+    return [save for save in trained if save.name.endswith(MINDSPORE_SUFFIXES)] or trained
 
 
 def _resolve(target: Any, folder: int | None = None, *, follows_link: bool = False) -> str:

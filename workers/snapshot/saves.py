@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
-CHECKPOINT_SUFFIXES = (".ckpt", ".safetensors", ".npz", ".pkl", ".pt", ".pth")
+MINDSPORE_SUFFIXES = (".ckpt", ".safetensors")
+CHECKPOINT_SUFFIXES = (*MINDSPORE_SUFFIXES, ".npz", ".pkl", ".pt", ".pth")
 
 
 @dataclass(frozen=True, slots=True)

@@ -221,7 +221,7 @@ NESTED = {
     "heard_optimizer_untraceable.what": "heard_optimizer_(loop|nesting|dispatch|python)",
     "heard_resume_inexact.why": "heard_resume_(weights_only|rescaled|seeks)",
     "heard_resume_left_alone.why": "heard_resume_(requested|sink|own_loop)",
-    "heard_resume_rerunning.why": "heard_resume_(reads_own_output|other_.*|file_lost|no_snapshot)",
+    "heard_resume_rerunning.why": "heard_resume_(reads_.*|other_.*|file_lost|no_snapshot)",
     "heard_resume_reruns.why": "heard_resume_too_many_calls",
     "heard_resume_reruns_call.why": (
         "heard_resume_(moved_directory|unrestorable|shared_with_dataset|random_operator|synchronized_dataset)"

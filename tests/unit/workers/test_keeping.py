@@ -8,11 +8,12 @@ import stat
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from workers.common.messages.reason import kind_of
-from workers.snapshot.files import FileTracker
+from workers.snapshot.files import FileTracker, read_stamp
 from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
 from workers.snapshot.saves import SavedFile
 
@@ -150,6 +151,14 @@ def test_a_script_that_ends_early_leaves_the_kept_file_in_its_output(last_step, 
     assert bool(read_kept()) == is_kept
 
 
+def test_a_script_that_succeeds_leaves_no_duplicate():
+    Run(1).save(30, "a.ckpt")
+    rerun = Run(2).save(5, "a.ckpt")
+    Path("a.ckpt").write_text("30")
+    rerun.keeper.finish()
+    assert not read_kept()
+
+
 def test_a_cache_is_not_mistaken_for_a_checkpoint():
     first = Run(1)
     first.progress.has_begun_training = False
@@ -161,6 +170,58 @@ def test_a_cache_is_not_mistaken_for_a_checkpoint():
     assert second.keeper.loaded is None
     Path("a.ckpt").read_text()
     assert second.keeper.loaded.step == 30
+
+
+def test_a_history_is_not_mistaken_for_the_weights():
+    Run(1).save(30, "a.ckpt", "history.pkl")
+    second = Run(2)
+    Path("history.pkl").read_text()
+    second.save(1, "a.ckpt", "history.pkl")
+    assert second.keeper.loaded is None
+    assert read_kept() == {"generation-1/a.ckpt": "30", "generation-1/history.pkl": "30"}
+
+
+def test_a_loop_is_at_the_step_that_it_prints_whatever_it_has_read():
+    Run(1).save(30, "best.ckpt")
+    second = Run(2)
+    second.progress.has_hooks = False
+    Path("best.ckpt").read_text()
+    second.save(2, "best.ckpt")
+    assert read_kept() == {"generation-1/best.ckpt": "30"}
+
+
+def test_a_rolled_back_file_does_not_count_as_the_checkpoint_that_it_replaced():
+    Run(1).save(10, "best.ckpt").save(30, "best.ckpt")
+    second = Run(2, entered=20)
+    with second.files.suspended():
+        Path("best.ckpt").write_text("10")
+    Path("best.ckpt").read_text()
+    second.save(22, "best.ckpt")
+    assert read_kept() == {"generation-1/best.ckpt": "30"}
+
+
+def test_a_kept_file_survives_a_recursive_cleanup():
+    Run(1).save(30, "out/a.ckpt")
+    for generation in (2, 3, 4):
+        Run(generation)
+        for path in list(Path().rglob("*.ckpt")):
+            path.unlink()
+    assert read_kept() == {"generation-1/out/a.ckpt.kept": "30"}
+    Run(5).save(30, "out/a.ckpt")
+    assert not Path(KEPT_FOLDER).exists()
+
+
+def test_the_cost_of_a_save_does_not_grow_with_the_number_of_files(monkeypatch):
+    names = [f"features/{number}.npz" for number in range(400)]
+    for generation in (1, 2):
+        run = Run(generation)
+        run.progress.has_begun_training = False
+        monkeypatch.setattr("workers.snapshot.keeping.read_stamp", stamps := Mock(wraps=read_stamp))
+        run.save(1, *names)
+    assert stamps.call_count < 20 * len(names)
+    run.progress.has_begun_training = True
+    run.save(2, "a.ckpt")
+    assert not read_kept()
 
 
 def test_files_of_an_earlier_release_are_kept():

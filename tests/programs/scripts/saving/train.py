@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import mindspore as ms
 import numpy as np
@@ -56,6 +57,20 @@ def two_ranks():
 def best():
     os.makedirs(OUT, exist_ok=True)
     fit(reruns(), on(step_end=lambda params: ms.save_checkpoint(params.network, f"{OUT}/best.ckpt")))
+
+
+def with_baseline():
+    """It inspects its earlier checkpoint, and trains new weights."""
+    for path in Path(OUT).glob("*.ckpt"):
+        print(len(ms.load_checkpoint(str(path))))
+    best()
+
+
+def resuming_model():
+    net, _, model = build()
+    for path in sorted(Path(OUT).glob("*.safetensors"))[-1:]:
+        ms.load_checkpoint(str(path), net, format="safetensors")
+    model.train(4, data(), [keep_one(format="safetensors"), Points()])
 
 
 def cleared_by_a_command():
