@@ -9,6 +9,7 @@ from service.control.state.continuation import (
     Continuation,
     LatestCheckpoint,
     ResumeDecision,
+    RunStart,
     find_continuation,
 )
 from service.control.state.job import TRAINS, Phase
@@ -40,11 +41,10 @@ DECISIONS = (
     .limit(MAX_DECISIONS)
 )
 HAS_TRAINED = t.generations.c.ended_step > t.generations.c.from_step
-FROM_STEPS = (
-    sa.select(t.generations.c.from_step)
+STARTS = (
+    sa.select(t.generations.c.from_step, t.generations.c.hosts)
     .where(t.generations.c.job == OF, ~t.generations.c.is_closing, HAS_TRAINED)
     .order_by(t.generations.c.number.desc())
-    .limit(2)
 )
 
 
@@ -76,8 +76,8 @@ def load_continuation(connection: Connection, job: str) -> Continuation:
         return find_continuation(spec, row["step"], checkpoint)
     events = connection.execute(DECISIONS, parameters).mappings()
     decisions = [ResumeDecision(event["kind"] == "RERUN", message_from(event, "text"), event["at"]) for event in events]
-    from_steps = connection.scalars(FROM_STEPS, parameters).all()
-    return find_continuation(spec, row["step"], checkpoint, decisions, from_steps)
+    starts = [RunStart(step, len(hosts)) for step, hosts in connection.execute(STARTS, parameters)]
+    return find_continuation(spec, row["step"], checkpoint, decisions, starts)
 
 
 def describe_continuation(connection: Connection, status: dict[str, Any]) -> Reason:

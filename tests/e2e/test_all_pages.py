@@ -281,7 +281,7 @@ def test_the_job_page_shades_discarded_steps_and_explains_its_markers(site, visi
         }
         assert page.evaluate(SUMMARIZE_VERDICT, parts) == outcome
     expect(page.locator("#ownership")).to_contain_text("study=warmup, keep")
-    legend = ["Rank failed", "Rank joined", "Resumed from a checkpoint", "Anomaly", "Discarded steps"]
+    legend = ["Rank failed", "Rank joined", "Restarted", "Anomaly", "Discarded steps"]
     expect(page.locator("#markers span")).to_have_text(legend)
     expect(page.locator("#checkpoints a").last).to_have_attribute("href", re.compile(r"weights\?checkpoint=100$"))
 

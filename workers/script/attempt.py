@@ -20,6 +20,7 @@ from workers.common.wire.reports import Record, Restored
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS, retry_write
 from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
+from workers.snapshot.saves import CHECKPOINT_SUFFIXES
 
 Result = TypeVar("Result")
 MAX_TIMES = 20
@@ -133,7 +134,7 @@ class Attempt:
             return Reason.of("own_checkpoint_loaded")
         if stops_unsaved and not keeper.has_earlier_checkpoints:
             return Reason.of("own_checkpoints_none")
-        rule = Reason.of("own_checkpoints_rule", folder=KEPT_FOLDER)
+        rule = Reason.of("own_checkpoints_rule", folder=KEPT_FOLDER, suffixes=", ".join(CHECKPOINT_SUFFIXES))
         has_trained = self.has_begun_training or (is_stopping and not stops_unsaved)
         is_ignored = has_trained and keeper.has_earlier_checkpoints
         return Reason.of("own_checkpoints_ignored", rule=rule) if is_ignored else rule

@@ -18,6 +18,9 @@ OWN_RESUME_CODES = frozenset(
 """Parts of a decision which show that the script resumes itself."""
 UNHOOKED_CODES = frozenset({"heard_resume_own_loop", "heard_resume_requested"})
 """Causes of a rerun with which no run starts from Muster's checkpoint."""
+PRINT_DELAY_FACTOR = 1.5
+PRINT_DELAY_STEPS = 16
+"""A loop that prints at time intervals, as tqdm does, may print its first step this much later than in another run."""
 FUTURE_RERUN_REMEDIES = {"heard_resume_reruns": "remedy_force_resume", "heard_resume_reruns_call": "remedy_elastic"}
 """Decisions that apply only to later checkpoints, and that `resume: muster` overrides."""
 
@@ -51,6 +54,20 @@ class ResumeDecision:
 
 
 @dataclass(frozen=True, slots=True)
+class RunStart:
+    """The start of a generation in which a script has trained."""
+
+    step: int
+    """In a loop without hooks, the step before the first one that it printed."""
+    ranks: int
+
+    def is_beyond(self, first: "RunStart") -> bool:
+        """Return whether neither timing nor the longer epochs of fewer ranks explain a later start than `first`."""
+        epoch_factor = max(1.0, first.ranks / self.ranks)
+        return self.step >= ((first.step + 1) * PRINT_DELAY_FACTOR + PRINT_DELAY_STEPS) * epoch_factor
+
+
+@dataclass(frozen=True, slots=True)
 class Continuation:
     """Where a job's next start continues."""
 
@@ -69,6 +86,8 @@ class Continuation:
     """Whether Muster's checkpoints are not used, including one that a stop would save."""
     is_undecided: bool = False
     """Whether the script has not yet shown if Muster can resume it."""
+    may_be_refused: bool = False
+    """Whether the restarted script is rerun after all if it differs from the one that the checkpoint describes."""
     why: Reason = NOTHING
     """The cause of a rerun."""
     remedy: Reason = NOTHING
@@ -81,7 +100,9 @@ class Continuation:
         if self.step is not None and self.step < self.reached_step:
             code = "loses_one_step" if self.step + 1 == self.reached_step else "loses_steps"
             start = Reason.of(code, start=start, first=self.step + 1, last=self.reached_step)
-        if self.is_script and self.source is not Source.SCRIPT and self.keeps_progress is not False:
+        if self.may_be_refused:
+            start = Reason.of("unless_script_differs", start=start)
+        elif self.is_script and self.source is not Source.SCRIPT:  # Muster does not see every save and load
             start = Reason.of("unless_own_checkpoint", start=start)
         if self.why:
             start = Reason.of("rerun_because", start=start, why=self.why)
@@ -111,9 +132,9 @@ def find_continuation(
     reached_step: int,
     checkpoint: LatestCheckpoint | None,
     decisions: Sequence[ResumeDecision] = (),
-    from_steps: Sequence[int] = (),
+    starts: Sequence[RunStart] = (),
 ) -> Continuation:
-    """Return where a job continues. `decisions` and `from_steps` are of a script's latest runs, newest first."""
+    """Return where a job continues. `decisions` and `starts` are of a script's runs, newest first."""
     if spec.is_tokenizing:
         return Continuation(Source.OUTPUT, None, reached_step, keeps_progress=reached_step > 0)
     resumed = _continue_from_checkpoint(spec, reached_step, checkpoint)
@@ -123,9 +144,11 @@ def find_continuation(
         decisions = [each for each in decisions if "heard_resume_own_loop" not in kinds_in(each.text)]
     rerun = _find_rerun(checkpoint, decisions)
     if rerun is None and spec.resume != "script":
-        return replace(resumed, is_script=True, is_undecided=not decisions and checkpoint is None)
+        is_undecided = not decisions and checkpoint is None
+        may_be_refused = checkpoint is not None and spec.resume == "auto" and spec.start_from is None
+        return replace(resumed, is_script=True, is_undecided=is_undecided, may_be_refused=may_be_refused)
     text = Reason.of("heard_resume_requested") if rerun is None else rerun.text
-    resumes_itself = _resumes_itself(spec, text, from_steps)
+    resumes_itself = _resumes_itself(spec, text, starts)
     is_stuck = "own_checkpoint_unchanged" in kinds_in(text)
     text = get_argument(text, "decision") or text
     remedy = FUTURE_RERUN_REMEDIES.get(kind_of(text))
@@ -166,13 +189,14 @@ def _find_rerun(checkpoint: LatestCheckpoint | None, decisions: Sequence[ResumeD
     return None
 
 
-def _resumes_itself(spec: JobSpec, decision: Reason, from_steps: Sequence[int]) -> bool | None:
+def _resumes_itself(spec: JobSpec, decision: Reason, starts: Sequence[RunStart]) -> bool | None:
     """Return whether a script that is rerun loads its own checkpoint, or None if only a restart can show that."""
     codes = kinds_in(decision)
-    has_restarted = len(from_steps) > 1
-    has_printed_later_steps = has_restarted and from_steps[0] > from_steps[1] and bool(codes & UNHOOKED_CODES)
-    if codes & OWN_RESUME_CODES or has_printed_later_steps:
+    has_restarted = len(starts) > 1
+    if codes & OWN_RESUME_CODES:
         return True
+    if has_restarted and codes & UNHOOKED_CODES and starts[0].step > starts[-1].step:
+        return True if starts[0].is_beyond(starts[-1]) else None
     may_save_elsewhere = spec.resume == "script" and not has_restarted
     has_nothing_to_load = "own_checkpoints_none" in codes and not may_save_elsewhere
     return False if has_nothing_to_load or "own_checkpoints_ignored" in codes else None

@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.control.state.continuation import LatestCheckpoint, ResumeDecision, Source, find_continuation
+from service.control.state.continuation import LatestCheckpoint, ResumeDecision, RunStart, Source, find_continuation
 from tests.builders import at, job
 from tests.messages import has_code
 from tests.unit.service.test_scripts import script
@@ -26,7 +26,7 @@ REFUSED_AT_RESTART = [decision("resumes", "", 21), decision("rerunning", "file_l
 
 
 def with_own(base, code):
-    own = Reason.of(code, rule="", folder="")
+    own = Reason.of(code, rule="", folder="", suffixes="")
     return ResumeDecision(True, Reason.of("rerun_and_own", decision=base.text, own=own), base.recorded_at)
 
 
@@ -44,15 +44,35 @@ def with_own(base, code):
         (SAVED, [READS_OWN, RESUMES], [30, 0], (Source.SCRIPT, None, True, None)),
         (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [30, 0], (Source.SCRIPT, None, True, None)),
         (None, [OWN_LOOP], [9, 9], (Source.BEGINNING, 0, None, None)),  # it prints every tenth step
+        (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [7, 3], (Source.BEGINNING, 0, None, None)),  # tqdm
+        (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [30, 30, 0], (Source.SCRIPT, None, True, None)),
         (SAVED, [OWN_LOOP, RESUMES], [0], (Source.CHECKPOINT, 40, True, 40)),  # it still loads its data
         (SAVED, REFUSED_AT_RESTART, [0], (Source.BEGINNING, 0, None, None)),
         (LatestCheckpoint(5, at(22)), REFUSED_AT_RESTART, [0, 0], (Source.CHECKPOINT, 5, True, 5)),
     ],
 )
 def test_a_script_continues_as_its_ranks_have_decided(checkpoint, decisions, from_steps, expected):
-    found = find_continuation(script(), 45, checkpoint, decisions, from_steps)
+    found = find_continuation(script(), 45, checkpoint, decisions, [RunStart(step, 1) for step in from_steps])
     assert (found.source, found.step, found.keeps_progress, found.clone_step) == expected
     assert ("continues_from_checkpoint" in kinds_in(found.describe())) == (found.source is Source.CHECKPOINT)
+
+
+def test_the_longer_epoch_of_fewer_ranks_is_not_a_later_start():
+    starts = [RunStart(468, 1), RunStart(116, 4)]  # the loop prints at the end of each epoch
+    assert find_continuation(script(), 900, None, [OWN_LOOP], starts).source is Source.BEGINNING
+
+
+@pytest.mark.parametrize(
+    ("resume", "checkpoint", "decisions", "condition"),
+    [
+        ("auto", None, [], "unless_own_checkpoint"),  # it may save more often than Muster
+        ("auto", None, [with_own(OWN_LOOP, "own_checkpoints_none")], "unless_own_checkpoint"),  # or as .npy files
+        ("auto", SAVED, [RESUMES], "unless_script_differs"),
+        ("muster", SAVED, [RESUMES], "unless_own_checkpoint"),
+    ],
+)
+def test_the_answer_names_what_only_a_restart_shows(resume, checkpoint, decisions, condition):
+    assert condition in kinds_in(find_continuation(script(resume=resume), 45, checkpoint, decisions).describe())
 
 
 def test_a_rerun_names_the_lost_steps_its_cause_and_a_remedy():
