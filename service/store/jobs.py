@@ -300,7 +300,7 @@ def _load(
     highest_steps = accumulate((_get_last_step(item, row["step"]) for item in loaded), max)
     # Neither a drill nor a bad node costs a retry.
     failures = tuple(
-        PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause, highest_step)
+        PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause, highest_step, _count_steps(item))
         for item, highest_step in zip(loaded, highest_steps, strict=True)
         if item.outcome in FAILURES and item.number not in drilled and not was_excused(item.cause)
     )
@@ -329,6 +329,10 @@ def _load(
 def _get_last_step(generation: Generation, job_step: int) -> int:
     """Return the last step of a generation. One that has lost a rank ends only when its successor trains."""
     return job_step if generation.state is GenerationState.LIVE else generation.ended_step or 0
+
+
+def _count_steps(generation: Generation) -> int:
+    return max(0, (generation.ended_step or 0) - (generation.from_step or 0)) if generation.live_at else 0
 
 
 def _has_event(connection: Connection, job: str, event: Event) -> bool:

@@ -5,8 +5,9 @@ counts, so a job that redoes the same steps after each restart uses up its budge
 A budget that the spec sets counts over the job's whole life. See docs/decisions/regroup.md.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from itertools import takewhile
 from math import ceil
 from statistics import median_low
 
@@ -21,6 +22,8 @@ CLEAN_TIME = timedelta(minutes=30)
 MIN_CLEAN_STEPS = 2
 CLEAN_TIME_OF_RARE_FAULTS = timedelta(days=1)
 """For faults that are rare in hardware. A job that has them more often is itself the cause, even if it advances."""
+MIN_EQUAL_ATTEMPTS = 3
+"""Failures after exactly the same number of steps that show a loop. Two may be a coincidence."""
 MEMORY_BACKOFF = Backoff(initial=5)
 """Memory pressure rarely clears within a second, and each retry uses up budget."""
 STALLED_CRASH_BUDGET = 10
@@ -53,8 +56,23 @@ def _select_row(failures: Iterable[PastFailure], step: int, clean_steps: int) ->
 
 def count_failures_in_row(snapshot: Snapshot, kind: str) -> int:
     """Return the number of earlier failures of this kind with which a new one is in a row."""
-    failures = (each for each in snapshot.past if each.kind == kind)
-    return len(_select_row(failures, snapshot.job.step, _count_clean_steps(snapshot, is_rare=kind == CORRUPTION)))
+    failures = [each for each in snapshot.past if each.kind == kind]
+    row = _select_row(failures, snapshot.job.step, _count_clean_steps(snapshot, is_rare=kind == CORRUPTION))
+    return max(len(row), _count_equal_attempts(snapshot, failures))
+
+
+def _count_equal_attempts(snapshot: Snapshot, failures: Sequence[PastFailure]) -> int:
+    """Return how often a script without a last step has failed after the same number of steps, if it still does.
+
+    A custom loop that ignores its resume step and fails at its end makes new steps in every attempt, forever.
+    """
+    job = snapshot.job
+    if not failures or not job.spec.is_plain_script or job.steps_total:
+        return 0
+    latest = failures[-1]
+    equal = [*takewhile(lambda each: each.steps == latest.steps, reversed(failures))]
+    is_loop = len(equal) >= MIN_EQUAL_ATTEMPTS and job.step - latest.highest_step <= latest.steps
+    return len(equal) if is_loop else 0
 
 
 def _counts_whole_life(spec: JobSpec, kind: str) -> bool:

@@ -471,6 +471,8 @@ class PastFailure:
     cause: str
     highest_step: int = 0
     """The highest step that the job had committed by then."""
+    steps: int = 0
+    """The number of steps that the generation made."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,15 @@
 """What a long job forgets: failures that are not in a row, and the seals of old restarts."""
 
+from dataclasses import replace
+from itertools import accumulate
+
 import pytest
 
 from service.control.health.retries import choose_backoff, count_failures_in_row, has_hccl_failed
 from service.control.state.job import GenerationSpeed, PastFailure, Snapshot
-from tests.builders import job
+from tests.builders import DIGEST, job
 from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobSpec
 from workers.common.storage.lineage import KEPT_SEALS, Broken, Checkpoint, Seal, select_obsolete_seals
 
 DAY_IN_STEPS = 86_400
@@ -42,6 +46,24 @@ def test_failed_audits_and_a_stall_of_hccl_count_for_a_day_of_new_steps(step, is
     assert count_failures_in_row(build_snapshot([0], step, "CORRUPTION"), "CORRUPTION") == is_remembered
     stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
     assert has_hccl_failed(build_snapshot([0], step, "NODE_LOST", cause=stall)) == is_remembered
+
+
+@pytest.mark.parametrize(
+    ("lengths", "since", "steps_total", "count"),
+    [
+        ([70, 100, 100, 100], 100, 0, 3),
+        ([70, 100, 100], 100, 0, 0),
+        ([100, 100, 100], 101, 0, 0),
+        ([100, 100, 100], 100, 1000, 0),
+    ],
+)
+def test_equal_attempts_of_a_script_without_a_last_step_are_in_a_row(lengths, since, steps_total, count):
+    past = tuple(
+        PastFailure("USER", end, "x", end, steps) for end, steps in zip(accumulate(lengths), lengths, strict=True)
+    )
+    script = JobSpec.model_validate({"name": "job", "bundle": DIGEST, "script": "train.py"})
+    looping = replace(job(step=sum(lengths) + since), spec=script, steps_total=steps_total)
+    assert count_failures_in_row(Snapshot(looping, None, (), past), "USER") == count
 
 
 def test_old_seals_are_deleted_unless_they_void_a_checkpoint_or_record_a_rewind():
