@@ -3,7 +3,7 @@
 The ranks fall back from a checkpoint that they find damaged. A missing one may still arrive, so the job waits for it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from service.control.state.job import Generation, Snapshot
 from service.control.state.membership import find_trained_ranks
@@ -17,14 +17,20 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
     Seal,
+    find_last_stored,
     folder,
     give_up,
     read_summaries,
     retired_key,
     seal,
     select_valid_checkpoints,
+    skip_unknown_numbers,
 )
 from workers.common.storage.verifying import FileCheck, check_files
+from workers.common.storage.workspace import StoredWorkspace
+
+MAX_UNVERIFIED_GAP = 1000
+"""The furthest that a reported lineage number may be above the previous one. Each number between needs a request."""
 
 
 def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
@@ -50,9 +56,18 @@ def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
     # Neither a branch's first checkpoint nor a script's own checkpoints have a row.
     lacks_source = job.spec.start_from is not None and not stored
     lacks_workspace = job.spec.is_plain_script and _has_trained(snapshot) and not (rows or entries)
-    if lacks_source or lacks_workspace:
+    if lacks_source or lacks_workspace or _lacks_workspace_base(storage, snapshot):
         return Reason.of("job_folder_missing", storage=stores.storage_name, folder=folder(job.id), job=job.id)
     return NOTHING
+
+
+def _lacks_workspace_base(storage: Storage, snapshot: Snapshot) -> bool:
+    """Return whether a script would start with an empty workspace, which would replace the one that returns."""
+    spec = snapshot.job.spec
+    if not spec.script or spec.is_tokenizing:
+        return False
+    is_expected = storage.is_remote and spec.is_plain_script and _has_trained(snapshot)
+    return StoredWorkspace(storage, snapshot.job.id).lacks_base(is_expected=is_expected)
 
 
 def _has_trained(snapshot: Snapshot) -> bool:
@@ -91,7 +106,10 @@ def _select_awaited(checks: Sequence[tuple[CheckpointRow, FileCheck]], *, is_wai
 
 def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
     """Seal the lineage above all recorded entries, whose numbers stay taken even if their files are lost."""
-    if last := stores.checkpoints.find_last_number(job):
+    sealed, recorded = stores.checkpoints.list_latest_numbers(job)
+    stored = find_last_stored(stores.storage, job)
+    verified = max([sealed, *(number for number in recorded if number <= stored)])
+    if last := skip_unknown_numbers(stores.storage, job, _select_last_number(verified, recorded)):
         rows = stores.checkpoints.load(job)
         wanted = {row.number for row in rows if not row.is_deleted}
         give_up(stores.storage, job, last, wanted, {row.number for row in rows} - wanted)
@@ -101,7 +119,17 @@ def seal_after_rows(stores: Stores, job: str, generation: int, reported: int, *,
 def find_last_number(stores: Stores, job: str, seen: Seen) -> int:
     """Return a job's highest known lineage number. A host reports a checkpoint before its row is written."""
     reported = (report.rank.saved for report in seen.reports(seen.hosts))
-    return max([stores.checkpoints.find_last_number(job), *reported])
+    sealed, recorded = stores.checkpoints.list_latest_numbers(job)
+    return _select_last_number(sealed, [*recorded, *reported])
+
+
+def _select_last_number(verified: int, reported: Iterable[int]) -> int:
+    """Return the highest plausible lineage number. The reported ones come from the job's own processes."""
+    last = verified
+    for number in sorted(reported):
+        if last < number <= last + MAX_UNVERIFIED_GAP:
+            last = number
+    return last
 
 
 def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dict[int, bool]:

@@ -32,12 +32,13 @@ class CheckpointStore(Repository):
         with reading(self._engine) as connection:
             return [CheckpointRow(*row) for row in connection.execute(wanted.order_by(saved.number))]
 
-    def find_last_number(self, job: str) -> int:
-        """Return the highest lineage number of a job's recorded checkpoints and seals, or 0."""
-        columns = t.checkpoints.c.number, t.generations.c.seal
-        highest = (sa.select(sa.func.max(each)).where(each.table.c.job == job).scalar_subquery() for each in columns)
+    def list_latest_numbers(self, job: str) -> tuple[int, list[int]]:
+        """Return the lineage number of a job's latest seal, or 0, and those of the checkpoints above it."""
+        saved = t.checkpoints.c
+        latest_seal = sa.select(sa.func.max(t.generations.c.seal)).where(t.generations.c.job == job)
         with reading(self._engine) as connection:
-            return max(number or 0 for number in connection.execute(sa.select(*highest)).one())
+            seal = connection.scalar(latest_seal) or 0
+            return seal, [*connection.scalars(sa.select(saved.number).where(saved.job == job, saved.number > seal))]
 
     def mark(self, job: str, number: int, is_damaged: bool) -> None:
         """Record the result of a verification."""

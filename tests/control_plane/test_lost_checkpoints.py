@@ -7,7 +7,8 @@ from contextlib import closing
 import pytest
 
 from service.control.lifecycle.retention import Rule
-from service.controller.resumption import seal_after_rows
+from service.control.state.observation import Seen
+from service.controller.resumption import find_last_number, seal_after_rows
 from service.errors import StorageMismatch
 from service.install.reconciliation import compare_files
 from service.install.restore import reconcile
@@ -16,15 +17,18 @@ from service.store import tables as t
 from service.store.ownership import MARKER
 from service.store.references import ReferenceStore
 from tests.builders import DIGEST, NOW
-from tests.control_plane.installation import Installation
+from tests.control_plane.installation import Installation, build_weights
 from tests.control_plane.storage_machine import Machine
 from tests.s3_server import run_moto
 from tests.sampling import draw_seeds
 from tests.unit.workers.test_streaming import flip_last_bit
 from workers.common.spec.model import JobSpec
 from workers.common.storage import lineage
+from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.loading import Loaded
 from workers.common.storage.verifying import find
+from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
+from workers.common.wire.reports import Record
 
 pytestmark = pytest.mark.slow
 
@@ -123,7 +127,7 @@ def test_files_that_return_overwrite_no_checkpoint_of_a_new_publisher(service, m
     service.back.requests.pause("job", True, service.now)
     await_phase(service, "WAITING")
     paused = find(service.storage, "job", None)
-    assert paused.number == 4
+    assert paused.number == 4 + lineage.SKIPPED_NUMBERS
     bring_back()
     service.back.requests.pause("job", False, service.now)
     await_phase(service, "RUNNING")
@@ -134,7 +138,32 @@ def test_the_number_of_a_missing_seal_is_not_reused(service):
     newest = train_and_pause(service, checkpoint={"every_steps": 500})
     await_phase(service, "RUNNING")
     take_away(service, lineage.key("job", newest.number + 1))
-    assert seal_after_rows(service.stores, "job", 9, newest.step).number == newest.number + 2
+    assert seal_after_rows(service.stores, "job", 9, newest.step).number > newest.number + 1
+
+
+def test_a_checkpoint_that_was_never_reported_overwrites_no_later_one(service):
+    service.submit("job", checkpoint={"every_steps": 10})
+    service.advance_until(lambda: read_job(service).step > 22)
+    unreported = Save("job", 21, read_job(service).generation, 0, 1, {})
+    saver = Saver(service.storage, lambda *_: None)
+    saver.begin(unreported, {"w": build_weights(21)})
+    saver.wait()
+    bring_back = take_away(service, "jobs/job")
+    service.back.requests.pause("job", True, service.now)
+    await_phase(service, "WAITING")
+    paused = find(service.storage, "job", None)
+    bring_back()
+    service.back.requests.pause("job", False, service.now)
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, paused.step]
+    assert not any(isinstance(entry, lineage.Broken) for entry in lineage.read_summaries(service.storage, "job"))
+
+
+def test_an_implausible_reported_number_is_not_reserved(service):
+    newest = train_and_pause(service, checkpoint={"every_steps": 500})
+    service.stores.bulk.keep("job", [Record("checkpoint", 1, 1, "", 5000.0)], service.now)
+    assert seal_after_rows(service.stores, "job", 9, newest.step).number == newest.number + 1
+    assert find_last_number(service.stores, "job", Seen()) == newest.number
 
 
 def test_a_job_that_lacks_files_holds_up_no_other_and_can_be_cancelled(service):
@@ -235,6 +264,25 @@ def test_a_script_waits_for_the_folder_with_its_own_checkpoints(service):
     await_reason(service, "job_folder_missing")
     bring_back()
     await_phase(service, "RUNNING")
+
+
+@pytest.mark.parametrize("has_uploaded", [False, True], ids=["the lineage returns first", "later changes only"])
+def test_a_script_waits_for_the_base_of_its_workspace(service, monkeypatch, has_uploaded):
+    script = {"name": "job", "bundle": DIGEST, "script": "train.py", "checkpoint": {"every_steps": 2}}
+    service.back.requests.submit("job", JobSpec.model_validate(script), service.now)
+    await_phase(service, "RUNNING")
+    workspace = StoredWorkspace(service.storage, "job")
+    workspace.start_generation(1, {"files/own.ckpt": WorkspaceEntry("file")})
+    bring_back = take_away(service, lineage.workspace_folder("job"))
+    if has_uploaded:
+        workspace.publish_changes(1, 0, 1, {})
+    else:
+        monkeypatch.setattr(type(service.storage), "is_remote", True)
+    service.world.kill_rank(next(iter(service.world.hosts)))
+    await_reason(service, "job_folder_missing")
+    bring_back()
+    await_phase(service, "RUNNING")
+    assert "files/own.ckpt" in workspace.start_generation(9)
 
 
 def test_a_script_that_is_rerun_starts_and_marks_no_checkpoint(service, monkeypatch):

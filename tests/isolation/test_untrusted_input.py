@@ -110,10 +110,10 @@ def test_the_gateway_accepts_only_the_next_number_while_earlier_entries_are_miss
     with closing(Gateway(own := open_storage(str(tmp_path / "storage")), WORK, tmp_path / "socket")) as gateway:
         job = open_storage(gateway.root)
         gateway.reserve_numbers(3)
-        for last in (3, 4):
+        for last in (3, 4 + lineage.SKIPPED_NUMBERS):
             with pytest.raises(StorageRefused):
                 lineage.publish(job, "j", MANIFEST, after=last + 1)
-            assert lineage.publish(job, "j", MANIFEST, after=last) == last + 1
+            assert lineage.publish(job, "j", MANIFEST, after=last) == last + lineage.SKIPPED_NUMBERS + 1
             own.delete_tree("jobs/j")
 
 

@@ -37,7 +37,7 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
 def test_a_rank_publishes_above_the_last_number_of_its_plan(tmp_path, monkeypatch):
     monkeypatch.setattr("workers.local.Plan", partial(Plan, last_number=7))
     run_local(read_spec(TINY, ["steps=1"]), TINY, 1, tmp_path, servers=SERVERS)
-    assert open_storage(str(tmp_path / "storage")).list("jobs/local/lineage") == ["jobs/local/lineage/00000008.json"]
+    assert open_storage(str(tmp_path / "storage")).list("jobs/local/lineage") == ["jobs/local/lineage/00000108.json"]
 
 
 def test_redundant_model_parallel_ranks_cause_a_warning(tmp_path: Path) -> None:

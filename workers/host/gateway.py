@@ -27,7 +27,7 @@ from workers.common.storage.gateway import (
     shorten_address,
 )
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
-from workers.common.storage.lineage import folder, retired_key
+from workers.common.storage.lineage import folder, retired_key, skip_unknown_numbers
 from workers.common.storage.lineage import key as entry_key
 from workers.common.storage.replays import report_key
 from workers.common.storage.rollouts import rewards_folder
@@ -188,8 +188,10 @@ class Gateway:
 
     def _check_number(self, key: str, number: int) -> None:
         """Refuse a gap in the lineage, since the controller would look for each missing entry."""
-        before = (locate(self._work.job, number - 1) for locate in (entry_key, retired_key))
-        if number > self._last_number + 1 and all(self._storage.size(each) is None for each in before):
+        job = self._work.job
+        before = (locate(job, number - 1) for locate in (entry_key, retired_key))
+        is_gap = number > self._last_number + 1 and all(self._storage.size(each) is None for each in before)
+        if is_gap and number > skip_unknown_numbers(self._storage, job, self._last_number) + 1:
             raise StorageRefused(Reason.of("gateway_denied", key=key))
 
     def _limit(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:

@@ -31,6 +31,8 @@ PIECES_SEPARATOR = b',\n"pieces": '
 SUMMARY_READ_BYTES = 256 << 10
 KEPT_SEALS = 8
 """Each restart reads all seals, so a long job keeps only these. They still fence off every earlier generation."""
+SKIPPED_NUMBERS = 100
+"""Left unused after a missing entry. A rank that died before it reported may have taken some, which may return too."""
 RESTORE_POINT = "restore_point"
 """A rollback may return to this step."""
 BEST = "best"
@@ -334,9 +336,23 @@ def publish(storage: Storage, job: str, body: Json, after: int = 0) -> int | Non
         after = number
 
 
+def skip_unknown_numbers(storage: Storage, job: str, last: int) -> int:
+    """Return the number above which a new entry is safe, given the `last` one that is known to be taken."""
+    is_missing = last > 0 and all(storage.size(locate(job, last)) is None for locate in (key, retired_key))
+    return last + SKIPPED_NUMBERS if is_missing else last
+
+
+def find_last_stored(storage: Storage, job: str) -> int:
+    """Return the highest number that has an entry or a tombstone, or 0."""
+    return max(_list_numbers(storage, job), default=0)
+
+
 def _list_taken(storage: Storage, job: str, after: int) -> dict[int, bool]:
     """Like `_list_numbers`, but with `after`. Its entry may return, or be missing only from the listing."""
-    return ({after: True} if after else {}) | _list_numbers(storage, job)
+    numbers = _list_numbers(storage, job)
+    if not after or after in numbers:
+        return numbers
+    return {skip_unknown_numbers(storage, job, after): True} | numbers
 
 
 def encode_manifest(body: Json) -> bytes:

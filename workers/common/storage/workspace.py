@@ -99,6 +99,12 @@ class StoredWorkspace:
                 return merge_changes(decode_index(found[base]), changes)
         raise CorruptFile(Reason.of("workspace_file_corrupt", name="index", key=self._indexes))
 
+    def lacks_base(self, *, is_expected: bool) -> bool:
+        """Return whether the base of the latest changes is missing, or whether an expected workspace has no base."""
+        names = (key.rpartition("/")[2].split(".") for key in self.storage.list(self._indexes))
+        indexes = [(parts[0], parts[-1] == "base") for parts in names if parts[-1] in ("base", "changes")]
+        return not max(indexes)[1] if indexes else is_expected
+
     def start_generation(self, generation: int, initial: Index | None = None) -> Index:
         """Return a generation's base, and delete what it does not need. The first caller decides it for all nodes."""
         stem = f"{self._indexes}/{generation:08d}"
