@@ -6,7 +6,7 @@ import pytest
 from mindspore import Parameter, Tensor, ops
 from mindspore.common.initializer import initializer
 
-from workers.compute.device.restoring import locate_tensor, restore_tensor, restoring_values
+from workers.compute.device.restoring import locate_tensor, restore_tensor, restore_view, restoring_values
 from workers.compute.script.cells import Cells, to_array
 
 pytestmark = pytest.mark.mindspore
@@ -45,6 +45,17 @@ def test_a_tensor_whose_memory_cannot_be_written_gets_new_memory():
         assert tensor.init is None
         assert np.array_equal(tensor.asnumpy(), values)
     assert not base.asnumpy().any()
+
+
+def test_a_view_is_restored_in_the_memory_that_it_shares():
+    for dtype in (ms.float32, ms.bfloat16):
+        for select in (lambda base: base[1], lambda base: base[:, 1], lambda base: base.T, lambda base: base[1, 2]):
+            base = Tensor(np.zeros((2, 3)), dtype)
+            view = select(base)
+            values = np.arange(1, view.size + 1, dtype=np.float32).reshape(view.shape)
+            restore_view(view, values)
+            assert np.array_equal(select(to_array(base)), values)
+            assert to_array(base).sum() == values.sum()
 
 
 def test_undoing_an_assignment_leaves_its_source_unchanged():

@@ -167,6 +167,24 @@ def test_jit_functions_and_aliases_follow_restored_parameters_through_two_kills(
     assert job.files() == plain(shape).files()
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shape", ["pynative_replaced_rate", "pynative_replaced_rate_loop"])
+def test_set_data_after_a_jit_run_is_ignored_after_a_resume_too_and_then_causes_a_rerun(new_job, plain, shape):
+    resumed = new_job(shape).run("kill", "0/step-3").run()
+    assert (resumed.points()[0], resumed.files()) == ("0/step-3", plain(shape).files())
+    rerun = new_job(shape).run("kill", "0/step-5")
+    assert (rerun.events[-1].kind, "learning_rate" in rerun.events[-1].name) == ("rerun", True)
+    assert (rerun.run().points()[0], rerun.files()) == ("0/step-1", plain(shape).files())
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shape", ["pynative_views", "pynative_reloaded"])
+def test_views_and_weights_that_are_loaded_between_calls_resume(new_job, plain, shape):
+    job = new_job(shape).run("kill", "0/step-5").run()
+    assert steps_in(job.points()) <= 3
+    assert job.files() == plain(shape).files()
+
+
 def test_files_are_flushed_without_breaking_a_thread_of_the_script(new_job):
     job = new_job("pynative_busy_thread").run("kill", "0/step-4")
     assert "BROKEN THREAD" not in job.log.read_text()

@@ -129,8 +129,9 @@ def _join_generation(
     attempt = Attempt(work, plan, member.rank, channel, storage, ActivityPage(Path("phase")), start)
     attempt.handles_notice = preemption.is_handled_by_script
     folder, files = open_workspace(attempt)
-    training = Training(attempt, Cells(), files, gather, joined)
-    watch(training, files.recall_prefix)
+    cells = Cells()
+    training = Training(attempt, cells, files, gather, joined)
+    watch(training, cells.bindings, files.recall_prefix)
     hooks.listen(training)
     rendezvous = _prepare_process_group(attempt)
     if member.rank == 0:

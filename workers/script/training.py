@@ -135,6 +135,7 @@ class Training:
         self._attempt.has_hooks = True
         if not self._reports and self._resumer.resumes_custom_loop(len(self._places)):
             self._resumer.restore_checkpoint(Place(0))
+            self._cells.bind_graphs(self._attempt.start.head.get("graphs", {}))
             self._job_step = self._attempt.start.step
         self._report_start()
         self.is_under_way = True
@@ -304,6 +305,8 @@ class Training:
                 return False
             problem = snapshot.problem
             arrays = arrays | snapshot.as_tensor()
+        elif not is_final:
+            problem = problem or agree_on_reason(self._cells.bindings.find_problem(), self._gather)
         if not is_final:
             self._announce(problem)
         writer = attempt.rank if ranks > 1 else 0
@@ -337,6 +340,7 @@ class Training:
             "main_network": main,
             "renamed": self._cells.list_renamed(),
             "moved": self._cells.list_moved(),
+            "graphs": self._cells.bindings.list_signatures() if self._call is None else {},
             "resume": msgspec.to_builtins(status),
         }
 

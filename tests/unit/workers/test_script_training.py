@@ -32,6 +32,8 @@ from workers.snapshot.files import FileTracker
 class Cells:
     """What a rank trains: `weight` is trained, `mean` only changes."""
 
+    bindings = SimpleNamespace(find_problem=str, list_signatures=dict)
+
     def __init__(self, **arrays: float) -> None:
         self.arrays: dict[str, Array] = {name: np.full(4, value) for name, value in arrays.items()}
 
@@ -46,6 +48,9 @@ class Cells:
 
     def trained(self) -> frozenset[str]:
         return frozenset({"weight"})
+
+    def bind_graphs(self, signatures):
+        assert not signatures
 
     def list_moved(self):
         return {}
@@ -181,7 +186,7 @@ def values(cells: list[Cells], name: str) -> list[float]:
 def test_a_script_publishes_above_the_last_number_of_its_plan(tmp_path, monkeypatch):
     monkeypatch.setattr(f"{__name__}.Plan", partial(Plan, last_number=7))
     train(tmp_path, 1, 2, [Cells(weight=5)])
-    assert [entry.number for entry in read_lineage(FolderStorage(tmp_path), "j")] == [8]
+    assert [entry.number for entry in read_lineage(FolderStorage(tmp_path), "j")] == [108]
 
 
 def test_checkpoints_carry_non_finite_metrics(tmp_path: Path) -> None:

@@ -10,12 +10,15 @@ REPLACES_MEMORY = re.compile(
     r"|load_param_into_net|load_state_dict|load_checkpoint)\b"
 )
 ALLOWED = {
-    "The one way to restore values": {"compute/device/restoring.py": {"restore_tensor", "tie_parameter"}},
+    "The one way to restore values": {
+        "compute/device/restoring.py": {"restore_tensor", "tie_parameter", "alias_tensor", "using_memory"}
+    },
     "Binding to memory that Muster manages, where `@jit` is off or has yet to run": {
         "compute/blocks/memory.py": {"_bind"},
         "compute/internals/autograd.py": {"rebind"},
         "compute/optimizers/memory.py": {"bind", "restoring_bindings"},
     },
+    "A probe of this behavior": {"compute/internals/graph_cache.py": {"keeps_first_memory"}},
     "Patches of these methods": {
         "compute/elastic/objects.py": {"keep_memory"},
         "compute/internals/deferral.py": {"_list_patches"},

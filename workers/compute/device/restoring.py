@@ -5,6 +5,7 @@ reading and updating the old memory, and so do aliases. A restore therefore writ
 continues had replaced the tensor's memory itself. See docs/decisions/scripts.md.
 """
 
+import ctypes
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -13,6 +14,7 @@ import numpy as np
 from mindspore import Parameter, Tensor
 
 from workers.compute.device.arrays import copy_tensor
+from workers.compute.device.interface import get_target
 from workers.numerics.state import Array
 
 
@@ -36,6 +38,50 @@ def _is_writable(tensor: Tensor) -> bool:
         return bool(tensor.untyped_storage().nbytes() == tensor.nbytes)
     except RuntimeError:  # MindSpore 2.7 describes only device memory
         return isinstance(tensor, Parameter)
+
+
+def is_view(tensor: Tensor) -> bool:
+    """Return whether a tensor is a row, transpose or other view of a larger or differently ordered memory."""
+    has_elements = tensor.init is None and tensor.dtype != ms.string and bool(tensor.size)
+    return has_elements and not _is_writable(tensor)
+
+
+def restore_view(view: Tensor, values: Array) -> None:
+    """Set the elements of a view, so that it keeps following the tensor whose memory it shares."""
+    source = Tensor(np.array(values), view.dtype)
+    if get_target() == "CPU":
+        ms.runtime.synchronize()
+        _map_elements(view)[...] = _map_elements(source)
+    elif view.asnumpy().tobytes() != source.asnumpy().tobytes():  # usually, that tensor's restore has set them
+        restore_tensor(view, values)
+
+
+def _map_elements(tensor: Tensor) -> Array:
+    """Return a CPU tensor's memory as opaque elements. `asnumpy` copies a view that is not contiguous."""
+    strides = [stride * tensor.itemsize for stride in tensor.stride()]
+    size = tensor.itemsize + sum((length - 1) * stride for length, stride in zip(tensor.shape, strides, strict=True))
+    memory = (ctypes.c_char * size).from_address(locate_tensor(tensor))
+    return np.ndarray(tensor.shape, f"V{tensor.itemsize}", memoryview(memory), strides=strides)
+
+
+def alias_tensor(tensor: Tensor) -> Tensor:
+    """Return a tensor that keeps another's present memory."""
+    return Tensor(0, tensor.dtype).assign_value(tensor)
+
+
+@contextmanager
+def using_memory(pairs: Sequence[tuple[Parameter, Tensor]]) -> Iterator[None]:
+    """Give each parameter the memory of a tensor until the context ends."""
+    own = [alias_tensor(item) for item, _ in pairs]
+    for item, memory in pairs:
+        item.assign_value(memory)
+    try:
+        yield
+    finally:
+        if pairs:
+            ms.runtime.synchronize()  # a graph runs asynchronously
+        for (item, _), memory in zip(pairs, own, strict=True):
+            item.assign_value(memory)
 
 
 def tie_parameter(parameter: Parameter, owner: Parameter) -> None:

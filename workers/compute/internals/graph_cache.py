@@ -21,6 +21,7 @@ TRACING_MODULES = ("jit_trace", "pijit_context")
 """The modules of the capture modes "trace" and "bytecode", which compile a function while they run it."""
 _api: Any = sys.modules[ms.jit.__module__]  # its name differs between versions, as does that of the class
 _jit_executor: Any = getattr(_api, "_JitExecutor", None) or _api._MindsporeFunctionExecutor
+_is_probing = threading.Event()
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,12 @@ class Observer(Protocol):
     def observe_use(self, key: str) -> None:
         """Note that a graph is about to run."""
 
+    def observe_jit_run(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which the graph of a `@jit` function runs."""
+
+    def observe_skipped_run(self, key: str) -> None:
+        """Note that a `@jit` function was compiled within `skipping_run`."""
+
 
 class _Compiled(BaseException):
     """Leaves a call after its graph has been compiled, and before it runs."""
@@ -59,28 +66,47 @@ class GraphCache:
         self._observer = observer
         self._lookups: list[Lookup] = []
         self._skips_run = False
+        self._jit_calls: list[contextlib.ExitStack] = []
 
     def install(self) -> None:
         """Observe all lookups from now on."""
         list_state_attributes()  # it reads the bytecode of the original `Cell.compile` once
         nn.Cell.compile = self._wrap_lookup(nn.Cell.compile, _describe_cell_call)
         _jit_executor.compile = self._wrap_lookup(_jit_executor.compile, _describe_jit_call)
+        _jit_executor.__call__ = self._wrap_jit_call(_jit_executor.__call__)
         for compiler in (getattr(_c_expression, name) for name in COMPILERS if hasattr(_c_expression, name)):
             compiler.compile = self._wrap_compiler(compiler.compile)
+
+    def _wrap_jit_call(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(call)
+        def observed(executor: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if not _is_observed():
+                return call(executor, *args, **kwargs)
+            with contextlib.ExitStack() as stack:
+                self._jit_calls.append(stack)
+                stack.callback(self._jit_calls.pop)
+                return call(executor, *args, **kwargs)
+
+        return observed
 
     def _wrap_lookup(self, look_up: Callable[..., Any], describe: Callable[..., Lookup]) -> Callable[..., Any]:
         @functools.wraps(look_up)
         def observed(subject: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if not _is_main_thread():
+            if not _is_observed():
                 return look_up(subject, *args, **kwargs)
             self._lookups.append(describe(subject, args, kwargs))
             try:
                 key = look_up(subject, *args, **kwargs)
             finally:
-                self._lookups.pop()
+                lookup = self._lookups.pop()
             self._observer.observe_use(key or subject.current_phase)
+            is_jit_call = lookup.function is not None and bool(self._jit_calls)
             if self._skips_run and not self._lookups:
+                if is_jit_call:
+                    self._observer.observe_skipped_run(key)
                 raise _Compiled
+            if is_jit_call:
+                self._jit_calls[-1].enter_context(self._observer.observe_jit_run(lookup, key))
             return key
 
         return observed
@@ -88,7 +114,7 @@ class GraphCache:
     def _wrap_compiler(self, compile_graph: Callable[..., Any]) -> Callable[..., Any]:
         def observed(compiler: Any, source: Any, inputs: Any, keywords: Any, key: str, *options: Any) -> Any:
             context: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
-            if _is_main_thread() and len(self._lookups) == 1:  # a nested compilation is part of the outer one
+            if _is_observed() and len(self._lookups) == 1:  # a nested compilation is part of the outer one
                 context = self._observer.observe_compilation(_keep_mutable(self._lookups[0], inputs), key)
             with context:
                 return compile_graph(compiler, source, inputs, keywords, key, *options)
@@ -112,8 +138,33 @@ class GraphCache:
                 executor.set_jit_compile_status(False, "")
 
 
-def _is_main_thread() -> bool:
-    return threading.get_ident() == threading.main_thread().ident
+def _is_observed() -> bool:
+    return threading.get_ident() == threading.main_thread().ident and not _is_probing.is_set()
+
+
+def list_jit_parameters(key: str) -> list[ms.Parameter]:
+    """Return the parameters that a `@jit` function's graph uses, or none if the graph has been deleted."""
+    compilers = (getattr(_c_expression, name).get_instance() for name in COMPILERS if hasattr(_c_expression, name))
+    found: dict[str, Any] = next((compiler.get_params(key) for compiler in compilers if compiler.has_compiled(key)), {})
+    return [item for item in found.values() if isinstance(item, ms.Parameter)]
+
+
+@functools.cache
+def keeps_first_memory() -> bool:
+    """Return whether a `@jit` function that has run ignores `set_data`, with this MindSpore version and device."""
+    value = ms.Parameter(ms.Tensor([1.0]), "muster_probe")
+
+    def scale(factor: ms.Tensor) -> ms.Tensor:
+        return factor * value
+
+    compiled = ms.jit(scale)
+    _is_probing.set()
+    try:
+        compiled(ms.Tensor([1.0])).asnumpy()
+        value.set_data(ms.Tensor([2.0]))
+        return bool(compiled(ms.Tensor([1.0])).asnumpy()[0] == 1)
+    finally:
+        _is_probing.clear()
 
 
 def _describe_cell_call(cell: nn.Cell, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Lookup:

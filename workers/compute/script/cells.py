@@ -9,7 +9,8 @@ import xxhash
 from mindspore import Parameter, nn, ops
 from mindspore.communication import GlobalComm, get_group_size, get_rank
 
-from workers.compute.device.restoring import locate_tensor, restore_tensor, tie_parameter
+from workers.compute.device.restoring import is_view, locate_tensor, restore_tensor, restore_view, tie_parameter
+from workers.compute.script.bindings import Bindings
 from workers.numerics.state import Array
 from workers.snapshot.graph import array_digest
 
@@ -35,6 +36,7 @@ class Cells:
     """The cells that a script trains, in order of first use."""
 
     def __init__(self) -> None:
+        self.bindings = Bindings()
         self._cells: list[nn.Cell] = []
         self._networks: list[list[tuple[str, Parameter]]] = []
         self._main = 0
@@ -53,6 +55,11 @@ class Cells:
         for path, item in self._list_paths():
             self._first_names.setdefault(path, item.name)
         self._addresses = {id(item): locate_tensor(item) for _, item in self._parameters()}
+        self.bindings.begin_call({id(item): key for key, item in self._parameters()})
+
+    def bind_graphs(self, signatures: Mapping[str, list[str]]) -> None:
+        """See `Bindings.bind_signatures`."""
+        self.bindings.bind_signatures(signatures, [item for _, item in self._parameters()])
 
     def _list_paths(self) -> Iterator[tuple[str, Parameter]]:
         for number, cell in enumerate(self._cells):
@@ -140,12 +147,20 @@ class Cells:
         They are written in place, except for the `moved` ones, which `list_moved` returned when they were saved.
         """
         saved = {key: item for key, item in self._parameters() if key in tensors and tensors[key].shape == item.shape}
+        views = {key: item for key, item in saved.items() if key not in moved and is_view(item)}
+        for key, item in views.items():
+            restore_view(item, tensors[key])
         written: dict[int, Array] = {}
         for key, item in saved.items():
+            if key in views:
+                continue
             values = tensors[key]
             # Two parameters that share memory here may not do so in the job that saved them.
             in_place = key not in moved and _is_identical(written.setdefault(locate_tensor(item), values), values)
             restore_tensor(item, values, in_place=in_place)
+        for key, item in views.items():
+            if not _is_identical(to_array(item), tensors[key]):  # it was no view in the job that saved it
+                restore_tensor(item, tensors[key], in_place=False)
         for key, owner in moved.items():
             if key in saved and owner in saved and _is_identical(tensors[key], tensors[owner]):
                 tie_parameter(saved[key], saved[owner])

@@ -19,6 +19,7 @@ from mindspore import nn
 from workers.common.messages.compact import compact
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.internals.graph_cache import GraphCache, Lookup, find_jit_wrapper, is_traced
+from workers.compute.script.bindings import Bindings
 from workers.compute.script.cells import to_array
 from workers.compute.script.constants import ConstantTensors
 from workers.compute.script.objects import describe_references, reduce
@@ -50,7 +51,8 @@ class Compilation(msgspec.Struct, frozen=True):
 class Compiler:
     """Passes the process's compilations to the current call's log, and to the detection of random operators."""
 
-    def __init__(self) -> None:
+    def __init__(self, bindings: Bindings) -> None:
+        self.bindings = bindings
         self.operators = RandomOperators()
         self.cache = GraphCache(self)
         self.log: CompilationLog | None = None
@@ -69,6 +71,14 @@ class Compiler:
     def observe_use(self, key: str) -> None:
         """See Observer."""
         self.operators.record_use(key)
+
+    def observe_jit_run(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
+        """See Observer."""
+        return self.bindings.running(lookup, key)
+
+    def observe_skipped_run(self, key: str) -> None:
+        """See Observer."""
+        self.bindings.note_repeated(key)
 
 
 class CompilationLog:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from workers.compute.internals import training_loop
+from workers.compute.script.bindings import Bindings
 from workers.compute.script.cells import loss_of
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, seek, skip_batches
@@ -226,9 +227,9 @@ class Loop:
         self._manager.on_train_end(self._context)
 
 
-def watch(training: Training, recall_prefix: Callable[[str, str, str], str]) -> None:
+def watch(training: Training, bindings: Bindings, recall_prefix: Callable[[str, str, str], str]) -> None:
     """Intercept every training call from now on. For `recall_prefix`, see FileTracker."""
-    compiler = Compiler()
+    compiler = Compiler(bindings)
     prefixes = Prefixes(recall_prefix)
     if training.wants_state:
         compiler.install()

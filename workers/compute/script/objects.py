@@ -15,7 +15,7 @@ from mindspore import dataset as ds
 from mindspore import nn, ops
 from mindspore.train import Model, ModelCheckpoint
 
-from workers.compute.device.restoring import locate_tensor, restore_tensor
+from workers.compute.device.restoring import is_view, locate_tensor, restore_tensor, restore_view
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
 from workers.compute.internals.training_loop import (
     CHECKPOINT_PREFIX,
@@ -102,7 +102,7 @@ def _describe_tensor(tensor: ms.Tensor, is_checkpointed: bool) -> Node:
     states = [State(lambda: {"requires_grad": tensor.requires_grad})] if is_parameter else []
     if not is_checkpointed:
         read = partial(_read_values, tensor, locate_tensor(tensor))
-        states.append(State(read, lambda new: restore_tensor(tensor, new, in_place=is_marked_in_place(new))))
+        states.append(State(read, partial(_write_values, tensor)))
     return Node(tuple(states))
 
 
@@ -112,6 +112,14 @@ def _read_values(tensor: ms.Tensor, baseline_address: int) -> Array | bytes:
     values = to_array(tensor)
     has_moved = locate_tensor(tensor) != baseline_address
     return values if has_moved else values.view(np.dtype(values.dtype, metadata={IN_PLACE: True}))
+
+
+def _write_values(tensor: ms.Tensor, values: Array) -> None:
+    in_place = is_marked_in_place(values)
+    if in_place and is_view(tensor) and tensor.shape == values.shape:
+        restore_view(tensor, values)
+    else:
+        restore_tensor(tensor, values, in_place=in_place)
 
 
 def is_marked_in_place(change: Any) -> bool:

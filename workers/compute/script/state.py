@@ -68,6 +68,7 @@ class CallState:
         self._model = roots["model"]
         self._context = roots["run_context"]
         self._operators = compiler.operators
+        self._bindings = compiler.bindings
         self._rngs = read_rngs()
         roots = roots | {"default_generator": default_generator, "op_seeds": get_operator_seeds()}
         inspect = functools.partial(describe, checkpointed=checkpointed)
@@ -114,6 +115,8 @@ class CallState:
         problems += [compact("heard_resume_constant_tensor", path) for path in self._log.tensors.list_changed()]
         if self._log.problem:
             problems.append(self._log.problem)
+        if stale := self._bindings.find_problem():
+            problems.append(stale)
         if self._seeds != _read_seeds():
             problems.append(compact("heard_resume_unrestorable", "mindspore.set_seed"))
         if name := self._operators.find_seeded(self._graph.objects.values()):
@@ -144,6 +147,7 @@ class CallState:
         def apply(skipped_rngs: Collection[str]) -> None:
             self._log.repeat(compilations, skipped_rngs)
             apply_delta()
+            self._bindings.bind_repeated()
             if is_exact and not is_logged:
                 self._compile_last_batch()
             # Without the log, the next step may compile a training graph, which needs the modes of the first step.

@@ -702,6 +702,52 @@ def pynative_aliases():
     report(net, optimizer, **{item.name: digest([item]) for item in copies.get_parameters()})
 
 
+def pynative_replaced_rate():
+    """The optimizer ignores a learning rate that `set_data` sets before step 3."""
+    net, optimizer, model = build()
+
+    def decay(params):
+        if params.cur_step_num == 3:
+            optimizer.learning_rate.set_data(ms.Tensor(0.001))
+
+    model.train(2, data(), [Points(), on(step_begin=decay)])
+    report(net, optimizer)
+
+
+def pynative_replaced_rate_loop():
+    from muster import script
+
+    net, optimizer, _ = build()
+    train_step = nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)
+    for step in range(script.resume(net, optimizer), 6):
+        point(f"0/step-{step + 1}")
+        if step == 2:
+            optimizer.learning_rate.set_data(ms.Tensor(0.001))
+        script.step(loss=train_step(*map(ms.Tensor, arrays(step))))
+    report(net, optimizer)
+
+
+def pynative_reloaded():
+    """Weights get new memory between two calls, which have their own optimizers."""
+    net, optimizer, model = build()
+    model.train(1, data(), [Points(1)])
+    ms.load_param_into_net(net, {item.name: ms.Parameter(item * 0.5) for item in net.get_parameters()})
+    optimizer = nn.Momentum(net.trainable_params(), 0.02, 0.9)
+    ms.Model(net, nn.CrossEntropyLoss(), optimizer).train(2, data(), [Points()])
+    report(net, optimizer)
+
+
+def pynative_views():
+    """A callback keeps a row of a weight, and a parameter is its transpose."""
+    net, optimizer, model = build()
+    weight = net[0].weight
+    row = weight[1]
+    net[1].tied = ms.Parameter(ops.zeros(weight.T.shape), "tied", requires_grad=False).set_data(weight.T)
+    seen = []
+    model.train(2, data(), [on(step_end=lambda params: seen.append(digest([row]))), Points()])
+    report(net, optimizer, seen=seen)
+
+
 class Translator(nn.Cell):
     """A sequence-to-sequence model with random teacher forcing."""
 
