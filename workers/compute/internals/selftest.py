@@ -137,7 +137,7 @@ FEATURES = (
             ".nn.cell": "_pynative_executor.grad_flag _pynative_executor.set_grad_flag",
             ".dataset:Dataset": "_global_step",
             ".common.seed": "_KERNEL_SEED",
-            "._c_expression:GraphExecutor_": "get_instance get_params has_compiled",
+            "._c_expression": "GraphExecutor_.get_instance GraphExecutor_.get_params GraphExecutor_.has_compiled",
         },
         {"_JitExecutor or _MindsporeFunctionExecutor, and its _create_time: jit calls": "graph_cache:probe_lookup"},
     ),
