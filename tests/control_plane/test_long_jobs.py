@@ -9,11 +9,15 @@ import pytest
 
 from api.finetune.pretrain_request import RETRY_BUDGETS
 from service.control.state.observation import Node
+from service.store.requests import RequestStore
+from tests.builders import DIGEST
 from tests.control_plane.buggy_jobs import crash, fail_audit, list_ranks
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobSpec
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import publish
 from workers.common.wire.reports import Failure, Stuck
 
 pytestmark = pytest.mark.slow
@@ -155,6 +159,25 @@ def test_a_crash_loop_ends_a_job_that_was_healthy_before():
         job.train(60)
         assert count_survived(job, "kill", 0, 8, saves=False) == 5
         assert has_code(job.get_reason(), "budget_in_a_row", count=6, budget=5)
+
+
+def test_a_script_that_fails_after_each_pass_of_its_loop_ends(monkeypatch):
+    monkeypatch.setattr("tests.fakes.world.World._end", lambda *_: None)  # the script has no last step
+    script = JobSpec.model_validate({"name": "job", "bundle": DIGEST, "script": "train.py"})
+    with create_cluster() as cluster:
+        cluster.jobs.append("job")
+        RequestStore(cluster.engine).submit("job", script, cluster.now)
+        for attempt in range(1, 5):
+            cluster.until(lambda: cluster.trains("job") == 1)
+            [host] = list_ranks(cluster, "job")
+            step = 100 * attempt
+            host.update_report(step=step - 10 * attempt, applied=step - 10 * attempt)  # the stored step lags
+            cluster.advance(1, 60)
+            manifest = {"kind": "checkpoint", "job": "job", "pieces": [], "head": {}}
+            publish(cluster.world.storage, "job", manifest | {"step": step, "generation": host.rank.generation})
+            host.update_report(step=step, state="failed", failure=Failure("step", "OSError: a bug", "", step))
+            cluster.until(lambda host=host: host.is_dead)
+        cluster.until(lambda: cluster.phases["job"] == "FAILED")
 
 
 def test_redone_steps_do_not_restore_the_budget():

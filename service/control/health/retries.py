@@ -70,9 +70,15 @@ def _count_equal_attempts(snapshot: Snapshot, failures: Sequence[PastFailure]) -
     if not failures or not job.spec.is_plain_script or job.steps_total:
         return 0
     latest = failures[-1]
-    equal = [*takewhile(lambda each: each.steps == latest.steps, reversed(failures))]
-    is_loop = len(equal) >= MIN_EQUAL_ATTEMPTS and job.step - latest.highest_step <= latest.steps
+    length = _count_attempt_steps(latest)
+    equal = [*takewhile(lambda each: _count_attempt_steps(each) == length, reversed(failures))]
+    is_loop = len(equal) >= MIN_EQUAL_ATTEMPTS and job.step - max(latest.highest_step, latest.step) <= length
     return len(equal) if is_loop else 0
+
+
+def _count_attempt_steps(failure: PastFailure) -> int:
+    """Return the steps that a failed attempt made. The step of its failure is exact, but the stored one may lag."""
+    return failure.steps + max(0, failure.step - failure.highest_step)
 
 
 def _counts_whole_life(spec: JobSpec, kind: str) -> bool:
