@@ -12,7 +12,7 @@ from service.control.state.continuation import (
     RunStart,
     find_continuation,
 )
-from service.control.state.job import TRAINS, Phase
+from service.control.state.job import TRAINS, Job, Phase
 from service.errors import NotFound
 from service.store import tables as t
 from service.store.engine import reading
@@ -65,19 +65,24 @@ class ContinuationStore(Repository):
 
 def load_continuation(connection: Connection, job: str) -> Continuation:
     """See `ContinuationStore.load`."""
-    parameters = {"of": job}
-    row = connection.execute(JOB, parameters).mappings().one_or_none()
+    row = connection.execute(JOB, {"of": job}).mappings().one_or_none()
     if row is None:
         raise NotFound(Reason.of("job_not_found", job=job))
-    spec = job_from(row).spec
+    return derive_continuation(connection, job_from(row))
+
+
+def derive_continuation(connection: Connection, job: Job) -> Continuation:
+    """Return where a job continues whose row is already loaded."""
+    parameters = {"of": job.id}
+    spec = job.spec
     latest = connection.execute(LATEST_CHECKPOINT, parameters).one_or_none()
     checkpoint = None if latest is None else LatestCheckpoint(*latest)
     if not spec.is_plain_script:
-        return find_continuation(spec, row["step"], checkpoint)
+        return find_continuation(spec, job.step, checkpoint)
     events = connection.execute(DECISIONS, parameters).mappings()
     decisions = [ResumeDecision(event["kind"] == "RERUN", message_from(event, "text"), event["at"]) for event in events]
     starts = [RunStart(step, len(hosts)) for step, hosts in connection.execute(STARTS, parameters)]
-    return find_continuation(spec, row["step"], checkpoint, decisions, starts)
+    return find_continuation(spec, job.step, checkpoint, decisions, starts)
 
 
 def describe_continuation(connection: Connection, status: dict[str, Any]) -> Reason:

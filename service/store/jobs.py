@@ -21,6 +21,7 @@ from service.control.state.observation import Node
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.cleanup import find_deleted_hosts
+from service.store.continuation import derive_continuation
 from service.store.engine import autocommit, insert_many, reading
 from service.store.last_events import TROUBLE_PARTS
 from service.store.lease import writing_as_leader
@@ -38,7 +39,6 @@ from service.store.rows import (
 )
 from service.store.usage import record_host_usage
 from service.store.webhook_outbox import enqueue_job_end
-from workers.common.jobfolder.command import is_plain_script
 from workers.common.messages.reason import NOTHING, parts_of
 from workers.common.spec.model import FAILURES, Resources
 
@@ -71,12 +71,6 @@ HOSTS = sa.select(t.hosts).where(IS_EXISTING_HOST).order_by(t.hosts.c.number)
 UPDATE_HOST = sa.update(t.hosts).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 DRAINED = sa.select(t.hosts.c.drained).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 DRILLED_GENERATIONS = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
-LAST_RESUME_EVENT = (
-    sa.select(t.events.c.kind)
-    .where(t.events.c.job == OF, t.events.c.kind.in_(("RESUMABLE", "RERUN")))
-    .order_by(t.events.c.id.desc())
-    .limit(1)
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,9 +300,10 @@ def _load(
     )
     last = loaded[-1].number if loaded else 0
     previous_live = next((item for item in reversed(loaded) if item.number < row["generation"] and item.live_at), None)
-    is_resumable = is_plain_script(row["spec"]) and connection.scalar(LAST_RESUME_EVENT, parameters) == "RESUMABLE"
+    stored = job_from(row)
+    is_resumable = stored.spec.depends_on_ranks and derive_continuation(connection, stored).is_resumable
     snapshot = Snapshot(
-        job_from(row),
+        stored,
         current,
         hosts,
         failures,

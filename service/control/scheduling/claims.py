@@ -300,10 +300,7 @@ def _count_unpinned_ranks(job: Job) -> int:
 
 def _resumes_without_loss(snapshot: Snapshot) -> bool:
     """Return whether a job resumes at the step at which it was suspended. A script does so only if Muster saves it."""
-    spec = snapshot.job.spec
-    if not spec.depends_on_ranks or spec.resume == "muster":
-        return True
-    return spec.resume == "auto" and snapshot.is_resumable
+    return not snapshot.job.spec.depends_on_ranks or snapshot.is_resumable
 
 
 def _is_stopping(snapshot: Snapshot) -> bool:

@@ -94,6 +94,11 @@ class Continuation:
     clone_step: int | None = None
     """The step from which `muster clone --resume` continues, if it can."""
 
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the job continues from the checkpoint that a stop saves."""
+        return not self.is_rerun and not self.is_undecided
+
     def describe(self) -> Reason:
         """Say where the job continues, and which steps are lost."""
         start = self._describe_start()
@@ -144,7 +149,8 @@ def find_continuation(
         decisions = [each for each in decisions if "heard_resume_own_loop" not in kinds_in(each.text)]
     rerun = _find_rerun(checkpoint, decisions)
     if rerun is None and spec.resume != "script":
-        is_undecided = not decisions and checkpoint is None
+        # With `resume: muster`, a script reports every cause of a rerun when it starts to train.
+        is_undecided = not decisions and checkpoint is None and spec.resume == "auto"
         may_be_refused = checkpoint is not None and spec.resume == "auto" and spec.start_from is None
         return replace(resumed, is_script=True, is_undecided=is_undecided, may_be_refused=may_be_refused)
     text = Reason.of("heard_resume_requested") if rerun is None else rerun.text

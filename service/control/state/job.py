@@ -514,7 +514,7 @@ class Snapshot:
     before: Generation | None = None
     """The generation that trained before the current one."""
     is_resumable: bool = False
-    """Whether a script has reported that Muster can resume it from a checkpoint."""
+    """Whether a script resumes at the step at which it is stopped; see `Continuation.is_resumable`."""
     changed: datetime | None = field(default=None, compare=False)
     """When the controller last wrote the job's row."""
     rescaled_at: tuple[datetime, ...] = ()

@@ -96,6 +96,21 @@ def test_a_stop_loses_nothing_once_muster_can_resume_the_script():
     assert not find_continuation(script(), 45, SAVED, [RESUMES]).describe_stop()
 
 
+@pytest.mark.parametrize(
+    ("resume", "decisions", "expected"),
+    [
+        ("auto", [], False),
+        ("auto", [RESUMES], True),
+        ("muster", [], True),
+        ("muster", [SINK], False),
+        ("muster", [OWN_LOOP], False),
+        ("script", [], False),
+    ],
+)
+def test_a_script_is_resumable_only_if_it_uses_the_checkpoint_of_a_stop(resume, decisions, expected):
+    assert find_continuation(script(resume=resume), 45, None, decisions).is_resumable is expected
+
+
 def test_a_program_continues_from_its_latest_checkpoint():
     spec = job().spec
     assert has_code(find_continuation(spec, 45, SAVED).describe(), "loses_steps", first=41, last=45)

@@ -107,7 +107,7 @@ def test_a_starting_job_whose_minimum_is_within_quota_is_not_suspended():
 
 @pytest.mark.parametrize(
     ("resume", "is_resumable", "expected"),
-    [("auto", False, False), ("auto", True, True), ("muster", False, True), ("script", True, False)],
+    [("auto", False, False), ("auto", True, True), ("muster", False, False), ("muster", True, True)],
 )
 def test_a_script_is_preemptible_only_if_muster_can_resume_it(resume, is_resumable, expected):
     script = spec(script="train.py", program=None, shard_batch=None, steps=None, shards=None, resume=resume)
