@@ -29,17 +29,18 @@ MAX_REPORT_BYTES = 16 << 20
 SLOTS = BoundedSemaphore(4)
 
 
-def run_isolated(
+def run_isolated(  # noqa: PLR0913 - each is an independent input of the subprocess
     spec: JobFields,
     files: Mapping[str, Path],
     hub: HubAccess,
     box: Sandbox | None = None,
     is_one_machine: bool = True,
     inherited: Mapping[str, str] | None = None,
+    is_legacy: bool = False,
 ) -> Report:
     """Check a job. Raises Refusal. A check that cannot finish is skipped with a note, since the job repeats it.
 
-    `inherited` is as for `SourceAccess`.
+    `inherited` is as for `SourceAccess`, and `is_legacy` as for `TextOptions`.
     """
     if not SLOTS.acquire(blocking=False):
         return report_skipped(Reason.of("finetune_busy"))
@@ -51,7 +52,7 @@ def run_isolated(
                     return report_skipped(Reason.of("isolation_not_copied", name=name, limit=MAX_COPY_BYTES >> 20))
                 hub = HubAccess(box.build_environment(hub.variables))
             body: dict[str, Any] = {"spec": spec.model_dump(mode="json"), "files": list(files), "hub": hub.variables}
-            body |= {"is_one_machine": is_one_machine, "inherited": inherited or {}}
+            body |= {"is_one_machine": is_one_machine, "inherited": inherited or {}, "is_legacy": is_legacy}
             return _run_process(folder, json.dumps(body), box)
     finally:
         SLOTS.release()
@@ -126,7 +127,7 @@ def main() -> None:
     files = {name: Path(name) for name in body["files"]}
     access = SourceAccess(sees_all_paths=body["is_one_machine"], inherited=body.get("inherited", {}))
     try:
-        report = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access)
+        report = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access, body.get("is_legacy", False))
         result = report.model_dump() | {"footprint": report.footprint}
     except Refusal as error:
         result = {"refusal": Message.of(error.reason).model_dump(), "field": error.field}

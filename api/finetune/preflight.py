@@ -33,8 +33,12 @@ def run_preflight(
     hub: HubAccess,
     max_records: int | None,
     access: SourceAccess | None = None,
+    is_legacy: bool = False,
 ) -> Report:
-    """Check a job, and render its first sample or plan its mixture. Only text in `files` is read. Raises Refusal."""
+    """Check a job, and render its first sample or plan its mixture. Only text in `files` is read. Raises Refusal.
+
+    `is_legacy` is as for `TextOptions`.
+    """
     with refusing("params"):
         params = _read_params(spec)
         if not params.is_pretraining:
@@ -42,7 +46,11 @@ def run_preflight(
     notes = _check_prompts(files[params.eval_prompts]) if params.eval_prompts and params.eval_prompts in files else []
     if params.is_on_policy:
         notes += _check_rollouts(spec, params, files)
-    report = _check_training(spec, params, files, hub, max_records, access)
+    if params.is_pretraining:
+        with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
+            report = check_pretraining(spec, params, hub, access or SourceAccess(), Path(scratch))
+    else:
+        report = _check_finetuning(spec, params, files, hub, max_records, is_legacy)
     return report.model_copy(update={"notes": [*report.notes, *map(Message.of, notes)]})
 
 
@@ -70,17 +78,14 @@ def _check_prompts(path: Path) -> list[Reason]:
     return [Reason.of("text_in_record", where="eval_prompts", why=note) for note in notes]
 
 
-def _check_training(
+def _check_finetuning(
     spec: JobFields,
     params: Params,
     files: Mapping[str, Path],
     hub: HubAccess,
     max_records: int | None,
-    access: SourceAccess | None,
+    is_legacy: bool,
 ) -> Report:
-    if params.is_pretraining:
-        with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
-            return check_pretraining(spec, params, hub, access or SourceAccess(), Path(scratch))
     if not params.model:
         return Report()
     with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
@@ -88,7 +93,7 @@ def _check_training(
             model = check_model(params, hub, Path(scratch))
         with refusing("teacher"):
             teacher, teacher_notes = check_teacher(params, model, hub) if params.teacher else (None, [])
-        report = _check_data(spec, params, model, files, max_records)
+        report = _check_data(spec, params, model, files, max_records, is_legacy)
     notes = [*map(Message.of, (*model.notes, *teacher_notes)), *report.notes]
     shape = model.shape
     if shape and params.is_on_policy:
@@ -115,7 +120,12 @@ def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Previ
 
 
 def _check_data(
-    spec: JobFields, params: Params, model: CheckedModel, files: Mapping[str, Path], max_records: int | None
+    spec: JobFields,
+    params: Params,
+    model: CheckedModel,
+    files: Mapping[str, Path],
+    max_records: int | None,
+    is_legacy: bool,
 ) -> Report:
     held_out = [params.validation_data] if params.validation_data else []
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
@@ -126,7 +136,7 @@ def _check_data(
         batch = spec.micro_batch_count * spec.shard_batch
         options = select_objective(params).select_text_options(model.vocab_size, batch)
         training, validation = ([files[name] for name in names] for names in (params.data, held_out))
-        found = preview(training, model.tokenizer, TextOptions(**options), max_records, validation)
+        found = preview(training, model.tokenizer, TextOptions(**options, is_legacy=is_legacy), max_records, validation)
         if params.is_on_policy:
             require_context(params, model.config.values, found.counts.length)
         if found.is_complete:

@@ -59,6 +59,7 @@ from workers.text.tokenized import check_ids, read_documents
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 
 MAX_IGNORED_FIELDS = 20
+MORE_FIELDS = "..."
 MAX_NAME_CHARACTERS = 60
 MAX_TOKEN_CHARACTERS = 512
 """Upper bound on the mean token length, used to skip text that truncation would discard."""
@@ -387,11 +388,11 @@ class DocumentEncoder(ExitStack):
 
     def _prepare_tokens(self, record: Record) -> Task[Document]:
         documents = read_documents(record, self._options.vocab_size)
-        self._check_unused(record)
+        self._check_unused(record, "text_token_flag")
         # Also fields that look like metadata: `seq_idx` or `document_id` could mark a row's documents.
-        unread = (name for name in list_filled(record, tuple(record)) if name not in {*record.used, *record.flags})
-        add_names(self.summary.ignored_beside_tokens, [*record.ignored, *unread])
-        add_names(self.summary.ignored_flags, record.flags)
+        unread = [*record.ignored, *(name for name in list_filled(record, tuple(record)) if name not in record.used)]
+        unread.sort(key=lambda name: not isinstance(record.get(name), list))  # lists may have a value for each token
+        add_names(self.summary.ignored_beside_tokens, unread)
         return sum(map(len, documents)), documents
 
     def _prepare_pair(self, record: Record) -> Task[Document]:
@@ -421,14 +422,14 @@ class DocumentEncoder(ExitStack):
         read = {name: value for name, value in variables.items() if name not in unread}
         return self._settings.add_system(messages), read
 
-    def _check_unused(self, record: Record) -> None:
+    def _check_unused(self, record: Record, code: str = "text_unknown_flag") -> None:
         collect_unused_fields(record)
         self._columns.drop_nested(record)
         if self._options.strict:
             self._columns.refuse_unread(record)
             for path in list_likely_flags(record):
                 value = reprlib.repr(record.flags[path])
-                raise ProgramError(Reason.of("text_unknown_flag", where=record.location, field=path, value=value))
+                raise ProgramError(Reason.of(code, where=record.location, field=path, value=value))
 
     def _cut_windows(self, segments: Iterable[list[int]]) -> Iterator[Tokens]:
         """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
@@ -553,11 +554,11 @@ def _are_names(names: Iterable[object]) -> bool:
 
 
 def add_names(names: list[str], paths: Iterable[str]) -> None:
-    """Remember the first distinct names of fields, without their list indices."""
+    """Remember the first distinct names of fields, without their list indices, and whether there are more."""
     for name in (INDEX.sub("", path) for path in paths):
-        if name not in names and len(names) < MAX_IGNORED_FIELDS:
-            names.append(name)
+        if name not in names and len(names) <= MAX_IGNORED_FIELDS:
+            names.append(name if len(names) < MAX_IGNORED_FIELDS else MORE_FIELDS)
 
 
 def _quote(name: str) -> str:
-    return repr(name[:MAX_NAME_CHARACTERS])
+    return name if name == MORE_FIELDS else repr(name[:MAX_NAME_CHARACTERS])

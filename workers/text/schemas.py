@@ -538,8 +538,9 @@ def _parse_calls(record: Record, field: str, value: Any) -> list[Any]:
 def _parse_tools(record: Record) -> list[Any] | None:
     field = find_field(record, ("tools", "functions"))
     tools = _parse_functions(record, field, record.require(field)) if field else []
-    for function in (tool["function"] for tool in tools):
-        note_merged_values(record, function["name"], function)
+    for tool in tools:
+        function = tool["function"]
+        note_merged_values(record, function["name"], tool)
         given = omit_nulls(record, function)
         if "input_schema" in given and "parameters" not in given:  # Anthropic's name, which templates do not read
             function["parameters"] = function.pop("input_schema")

@@ -8,12 +8,14 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.text.readers.record import Record, find_field
-from workers.text.schemas import list_filled, parse_list
+from workers.text.schemas import deserialize, parse_list
 from workers.text.tokenizer import Tokens
 
 IGNORE_INDEX = -100
 LOSS_MASKS = ("completion_mask", "assistant_masks", "loss_mask")
-TOKEN_FIELDS = (*LOSS_MASKS, "attention_mask", "position_ids", "seq_lengths")
+LOSS_WEIGHTS = ("loss_weights", "loss_scale")
+"""The token weights of LLaMA-Factory and ms-swift, which are supported if each is 0 or 1."""
+TOKEN_FIELDS = (*LOSS_MASKS, *LOSS_WEIGHTS, "attention_mask", "position_ids", "seq_lengths")
 
 
 def read_documents(record: Record, vocab_size: int | None) -> list[Tokens]:
@@ -55,17 +57,29 @@ def _normalize_names(record: Record) -> None:
 
 def _apply_loss_masks(record: Record, ids: Tokens) -> Tokens:
     trained = np.ones(len(ids), bool)
-    if find_field(record, ("labels",)):
+    if _has_mask(record, "labels"):
         labels = _read_integers(record, "labels", len(ids))
         trained = labels != IGNORE_INDEX
         for index in np.flatnonzero(trained & (labels != ids))[:1]:
             raise ProgramError(Reason.of("text_labels", where=record.location, index=index, value=labels[index]))
-    masks = [_read_integers(record, name, len(ids)) for name in list_filled(record, LOSS_MASKS)]
+    masks = [_read_integers(record, name, len(ids)) for name in _list_masks(record)]
     for mask in masks:
         trained &= mask != 0
     if any(((mask < 0) | (mask > 1)).any() for mask in masks):
         record.warnings.append("text_mask_values")
     return np.where(trained, ids, ~ids)
+
+
+def _list_masks(record: Record) -> list[str]:
+    """Return the loss masks, and the weights that are one. Other weights remain unsupported flags."""
+    weights = {} if record.is_legacy else {name: deserialize(record.get(name)) for name in LOSS_WEIGHTS}
+    binary = [name for name, values in weights.items() if isinstance(values, list) and all(x in (0, 1) for x in values)]
+    return [name for name in (*LOSS_MASKS, *binary) if _has_mask(record, name)]
+
+
+def _has_mask(record: Record, name: str) -> bool:
+    """An empty list has the wrong length. If it counted as absent, every token would be trained on."""
+    return bool(find_field(record, (name,))) or (record.get(name) == [] and not record.is_legacy)
 
 
 def _note_shifted_mask(record: Record, tokens: Tokens) -> None:
@@ -149,7 +163,7 @@ def _compare_starts(record: Record, starts: dict[str, Array], kept: Array, token
 def _read_integers(record: Record, name: str, count: int | None = None) -> Array:
     values = parse_list(record, name, record.require(name))
     count = len(values) if count is None else count
-    if name in LOSS_MASKS and not record.is_legacy:  # a mask that multiplies the loss is often stored as floats
+    if name in LOSS_MASKS + LOSS_WEIGHTS and not record.is_legacy:  # factors of the loss are often floats
         values = [int(value) if value in (0, 1) else value for value in values]
     if len(values) != count or not all(isinstance(value, int) and abs(value) < 2**63 for value in values):
         raise record.reject(name, values, Reason.of("text_expects_integers", count=count))

@@ -54,7 +54,9 @@ from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.corpora import read_catalogs
+from workers.common.storage.lineage import Checkpoint, read_summaries
 from workers.isolation.sandbox import open_sandbox
+from workers.numerics.numeric_class import has_legacy_text
 from workers.recipes.finetune import FOLDER
 
 NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
@@ -253,7 +255,7 @@ def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str
     try:
         box = open_sandbox(back.isolation, team) if back.isolation else None
         inherited = read_catalogs(back.storage, spec.start_from.job) if spec.start_from else {}
-        return run_isolated(spec, files, back.hub, box, back.is_one_machine, inherited)
+        return run_isolated(spec, files, back.hub, box, back.is_one_machine, inherited, _has_legacy_source(spec, back))
     except CannotIsolate as error:
         return report_skipped(Reason.from_error(error))
     except Refusal as error:
@@ -263,6 +265,13 @@ def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str
         if needs_secret or depends_on_node:
             return report_skipped(error.reason)
         raise _create_problem(error.field, error.reason) from error
+
+
+def _has_legacy_source(spec: JobSpec, back: Backend) -> bool:
+    """Return whether the job continues one of release 0.6.0 or earlier, whose reading of text its ranks keep."""
+    entries = read_summaries(back.storage, spec.start_from.job) if spec.start_from else ()
+    heads = [entry.manifest["head"] for entry in entries if isinstance(entry, Checkpoint)]
+    return bool(heads) and has_legacy_text(heads[-1].get("class", {}))
 
 
 def _create_problem(field: str, reason: Reason) -> Problem:

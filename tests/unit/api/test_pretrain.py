@@ -56,7 +56,7 @@ def workspace(files, tmp_path, monkeypatch):
 def in_process(monkeypatch):
     """Run the service's check without a subprocess, which takes a second to start."""
 
-    def check(spec, _files, hub, _box, is_one_machine, inherited):
+    def check(spec, _files, hub, _box, is_one_machine, inherited, _is_legacy):
         return run_preflight(spec, {}, hub, None, SourceAccess(is_one_machine, inherited=inherited))
 
     monkeypatch.setattr(route, "run_isolated", check)

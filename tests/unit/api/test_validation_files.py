@@ -96,7 +96,7 @@ def test_the_check_of_a_branch_reads_the_files_that_its_parent_has_pinned(root):
 
 def test_a_branch_and_its_check_get_the_catalogs_of_the_parent(bench, monkeypatch):
     given = []
-    monkeypatch.setattr(route, "run_isolated", lambda *arguments: given.append(arguments[-1]) or route.Report())
+    monkeypatch.setattr(route, "run_isolated", lambda *arguments: given.append(arguments[5]) or route.Report())
     job = create_parent(bench)
     bench.storage.put(f"jobs/{job}/corpora/web/catalog.json", b"{}")
     child = post(bench, job, cooldown=100, validation_files="/data/held").json()["id"]

@@ -265,7 +265,6 @@ def test_a_text_part_is_masked_on_its_own(model):
         (chat("a", "b") | {"train_on": "last_round"}, "train_on"),
         (chat("a", "b") | {"roles_to_train": ["assistant"]}, "roles_to_train"),
         (chat("a", "b") | {"loss_scale": "hermes"}, "loss_scale"),
-        ({"input_ids": [1, 2], "labels": [1, 2], "loss_weights": [1, 0]}, "loss_weights"),
     ],
 )
 def test_an_unsupported_loss_flag_is_refused_or_noted(model, record, field):

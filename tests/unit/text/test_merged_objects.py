@@ -51,6 +51,13 @@ def write_merged(folder, records):
         ([call("f", {"city": "Oslo"}), call("g", {"minutes": 5})], "'f.minutes', 'g.city'"),
         ([call("f", {"at": [{"x": 1}]}), call("g", {"at": [{"y": 2}]})], "'f.y', 'g.x'"),
         ([define("f", city={"type": "string"}), define("g", minutes={"type": "integer"})], "'f.minutes', 'g.city'"),
+        (
+            [
+                {"messages": [USER, ANSWER], "tools": [{"function": {"name": "f"}, key: True}]}
+                for key in ("strict", "x")
+            ],
+            "'f.x', 'f.strict'",
+        ),
     ],
 )
 def test_merged_tools_are_noted_in_both_formats(model, records, fields):
@@ -129,6 +136,19 @@ def test_reward_functions_get_parsed_values_of_the_json_type(model):
     path = write_json_type(model.parent, "answer", ['"Oslo"', "[5]"], lambda leaf: leaf, prompt=["a", "b"])
     data = load_dataset([path], model, TextOptions(64, False, prompts=True))
     assert [sample.columns["answer"] for sample in data.train] == ["Oslo", [5]]
+
+
+def test_maps_are_objects_except_for_stored_jobs_and_programs(model):
+    records = [define("f", x={"type": "integer"}), define("g", y={"enum": ["a"]}), define("h")]
+    properties = pa.map_(pa.string(), pa.struct({"type": pa.string(), "enum": pa.list_(pa.string())}))
+    kind = pa.list_(pa.struct({"name": pa.string(), "parameters": pa.struct({"properties": properties})}))
+    table = pa.Table.from_pylist(records).set_column(1, "tools", pa.array([each["tools"] for each in records], kind))
+    pq.write_table(table, path := model.parent / "data.parquet")
+    texts, [_, note] = read(model, path)
+    assert texts == read(model, write_records(model.parent, *records))[0]
+    assert has_code(note, "text_nulls_removed", fields="'f.enum', 'g.type'")
+    assert '"properties": [["x", ' in read(model, path, is_legacy=True)[0][0]
+    assert list(read_records([path])) == table.to_pylist()
 
 
 def test_a_merged_default_is_noted(model):

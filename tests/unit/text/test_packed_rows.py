@@ -38,6 +38,8 @@ ROWS = {
     "TRL": ROW | LENGTHS,
     "TRL with masks": LENGTHS | {"input_ids": ROW["input_ids"], "completion_mask": TRAINED, "assistant_masks": [1] * 9},
     "a mask of floats": LENGTHS | {"input_ids": ROW["input_ids"], "loss_mask": [*map(float, TRAINED)]},
+    "ms-swift": {"input_ids": ROW["input_ids"], "loss_scale": [*map(float, TRAINED)], "position_ids": POSITIONS},
+    "LLaMA-Factory's weights": ROW | {"loss_weights": [*map(float, TRAINED)], "position_ids": POSITIONS},
     "TRL with padded documents": {
         "input_ids": [1, 2, 3, 0, 0, 4, 5, 6, 7, 8, 9],
         "loss_mask": [0, 0, 1, 1, 1, 1, 1, 0, 1, 0, 1],
@@ -110,6 +112,8 @@ def test_validation_files_are_split_and_compared_by_document(ctx, tmp_path):
         ({"seq_lengths": [2**62] * 4 + [9]}, "text_lengths_sum", {}),
         ({"seq_lengths": [10, -1]}, "text_field", {"field": "seq_lengths"}),
         ({"seq_lengths": "[]"}, "text_field", {"field": "seq_lengths"}),
+        ({"labels": []}, "text_field", {"field": "labels"}),
+        ({"completion_mask": []}, "text_field", {"field": "completion_mask"}),
         ({"seq_lengths": 9}, "text_field", {"field": "seq_lengths"}),
         ({"position_ids": POSITIONS[1:]}, "text_field", {"field": "position_ids"}),
         ({"position_ids": [0, 1, 2, 1, 2, 0, 1, 2, 3]}, "text_position_jump", {"index": 3, "value": 1}),
@@ -143,6 +147,19 @@ def test_each_unread_field_beside_token_ids_is_named(ctx, tmp_path):
     [_, note] = ctx.text_dataset(write_records(tmp_path, ROW | fields), length=9, strict=True).notes
     assert has_code(note, "text_token_fields_ignored")
     assert all(repr(name) in note for name in fields)
+
+
+def test_lists_are_named_first_among_many_unread_fields(ctx, tmp_path):
+    fields = {f"score{index}": 1 for index in range(30)} | {"cu_seqlens": [0, 3, 5, 9]}
+    [_, note] = ctx.text_dataset(write_records(tmp_path, ROW | fields), length=9).notes
+    assert has_code(note, "text_token_fields_ignored", fields=r"'cu_seqlens', .*'score18', \.\.\.")
+
+
+def test_fractional_weights_are_refused_or_named(ctx, tmp_path):
+    path = write_records(tmp_path, ROW | {"loss_scale": [2.0] * 9})
+    with pytest.raises(ProgramError, match=pattern("text_token_flag", field="loss_scale")):
+        ctx.text_dataset(path, length=9, strict=True)
+    assert has_code(ctx.text_dataset(path, length=9).notes[1], "text_token_fields_ignored", fields="'loss_scale'")
 
 
 @pytest.mark.parametrize(

@@ -170,6 +170,12 @@ def test_token_ids_in_a_table_are_not_read_as_text(create_job, cell):
     create_job({}, "text").run()
 
 
+def test_strings_of_the_json_type_are_unquoted(tmp_path, create_job, encode):
+    cells = pyarrow.array(['"a\\nb"', '{"x": 1}', "null", None]).cast(pyarrow.json_())
+    create_job({"a.parquet": format_parquet(cells)}).run()
+    assert read_documents(tmp_path / "out") == encode(["a\nb", '{"x": 1}'])
+
+
 BAD_LINES = {'{"text": "a"\n': "text_json", '{"body": "a"}\n': "tokenize_no_field", '{"text": ["a"]}\n': "text_field"}
 
 

@@ -48,6 +48,8 @@ JSON_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
 """Printed Python dicts match too, so that they are reported as invalid JSON instead of being read as prose."""
 MARKDOWN_TABLE = re.compile(r".*\n[ |:]*-[ |:-]*\n")
 JSON_TYPE = "extension<arrow.json>"
+OBJECT_TYPES = re.compile(f"{re.escape(JSON_TYPE)}|map<")
+"""The Arrow types other than structs that store JSON objects."""
 PARQUET_BATCH_ROWS = 128
 TABLE_PROBE_LINES = 3
 
@@ -148,7 +150,7 @@ def scan_file(path: Path, fields: Collection[str], *, parses_json: bool = False)
     """Yield a file's records, and one with `error` for each line that cannot be parsed.
 
     Names that differ from one of `fields` only in case or padding are normalized. Without `parses_json`, values of
-    Parquet's JSON type stay text, which users' programs parse themselves.
+    Parquet's JSON type stay text and its maps stay lists of pairs, which users' programs convert themselves.
     """
     known = {field.lower(): field for field in fields}
     record = None
@@ -196,7 +198,7 @@ def _read_parquet(path: Path, parses_json: bool) -> Iterator[Record]:
     number = 0
     with open_parquet(path) as file:
         row_bytes = path.stat().st_size / max(1, file.metadata.num_rows)
-        json_types = {each.name: each.type for each in file.schema_arrow if parses_json and JSON_TYPE in str(each.type)}
+        kinds = {each.name: each.type for each in file.schema_arrow if OBJECT_TYPES.search(str(each.type))}
         for batch in file.iter_batches(PARQUET_BATCH_ROWS, use_threads=False):
             STARTUP.advance("tokenizing", max(1, round(row_bytes * len(batch))))
             STARTUP.advance("building")
@@ -204,22 +206,24 @@ def _read_parquet(path: Path, parses_json: bool) -> Iterator[Record]:
                 number += 1
                 record = Record({}, path.name, number, is_row=True)
                 record.update({name: _drop_nulls(record, value) for name, value in row.items()})
-                for name, kind in json_types.items():
+                for name, kind in kinds.items() if parses_json else ():
                     try:
-                        record[name] = _parse_json_values(record[name], kind)
+                        record[name] = _restore_objects(record, record[name], kind)
                     except (ValueError, RecursionError):
                         record.error = record.reject(name, row[name], "JSON")
                 yield record
 
 
-def _parse_json_values(value: Any, kind: Any) -> Any:
-    """Parse the parts of a value whose Arrow type is JSON. `datasets` gives it to objects with different fields."""
+def _restore_objects(record: Record, value: Any, kind: Any) -> Any:
+    """Convert the JSON text and the maps within a value. `datasets` and DuckDB store objects with varying keys so."""
     if isinstance(value, str) and str(kind) == JSON_TYPE:
         return json.loads(value)
+    if isinstance(value, list) and hasattr(kind, "item_type"):
+        return {str(key): _restore_objects(record, _drop_nulls(record, item), kind.item_type) for key, item in value}
     if isinstance(value, list) and hasattr(kind, "value_type"):
-        return [_parse_json_values(item, kind.value_type) for item in value]
+        return [_restore_objects(record, item, kind.value_type) for item in value]
     if isinstance(value, dict):  # in place, since `Record.structs` refers to it
-        value.update({name: _parse_json_values(item, kind.field(name).type) for name, item in value.items()})
+        value.update({name: _restore_objects(record, item, kind.field(name).type) for name, item in value.items()})
     return value
 
 

@@ -1,8 +1,10 @@
 """The documents in a unit of work, with an account of the records that are left out."""
 
+import json
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from itertools import chain, groupby
 
 import msgspec
@@ -12,7 +14,7 @@ from workers.common.messages.reason import Reason, error_code
 from workers.common.storage.threads import map_ahead
 from workers.text.readers.decoding import is_cut, is_oversized, read_chunks, read_fragments, reject_size
 from workers.text.readers.delimited import read_table
-from workers.text.readers.files import PARQUET_BATCH_ROWS, open_parquet, reading
+from workers.text.readers.files import JSON_TYPE, PARQUET_BATCH_ROWS, open_parquet, reading
 from workers.text.readers.json_stream import read_json
 from workers.text.readers.record import Record
 from workers.tokens.stores import FileChanged
@@ -183,9 +185,18 @@ def _read_rows(source: InputSource, piece: Piece, column: str) -> Iterator[Recor
             values = batch.column(batch.schema.names.index(path[0]))
             for name in path[1:]:
                 values = values.flatten()[values.type.get_field_index(name)]  # unlike `field`, it keeps outer nulls
+            is_json = str(values.type) == JSON_TYPE
             for value in values.to_pylist():
                 number += 1
-                yield Record({column: value}, source.name, number, is_row=True)
+                yield Record({column: _unquote(value) if is_json else value}, source.name, number, is_row=True)
+
+
+def _unquote(text: str | None) -> str | None:
+    """Return the value of a JSON string or null. Other JSON, such as an object, is a document as it is."""
+    with suppress(ValueError, RecursionError):
+        value = json.loads(text or "null")
+        return value if value is None or isinstance(value, str) else text
+    return text
 
 
 def _read_whole(source: InputSource) -> Iterator[str | LongDocument]:
