@@ -1,4 +1,4 @@
-"""Prints what a rank on the CPU kernels measures of its activations. Usage: kernel_memory SPEC"""
+"""Prints what a rank on the CPU kernels measures of its activations. Usage: kernel_memory SPEC [tokens]"""
 
 import json
 import sys
@@ -13,9 +13,11 @@ prepared = prepare(work_of(checked(read_spec(FOLDER) | json.loads(sys.argv[1]), 
 memory = prepared.partitioner.memory
 saved = {call.block: call.cost.saved_bytes for call in memory.profile.trace.calls}
 tokens = []
-for limit in range(1 << 28, 1 << 30, 1 << 20):
+for limit in range(1 << 28, 1 << 30, 1 << 20) if "tokens" in sys.argv[2:] else ():
     memory._work = replace(memory._work, memory=replace(memory._work.memory, limit=limit))
     tokens.append(memory.count_joint_tokens(prepared.step.model.mesh, 1024))
     if tokens[-1] == 1024:
         break
-sys.stdout.write(json.dumps({"saved": saved, "tokens": list(dict.fromkeys(tokens))}))
+sys.stdout.write(
+    json.dumps({"saved": saved, "resident": memory.profile.process.resident, "tokens": list(dict.fromkeys(tokens))})
+)

@@ -191,7 +191,7 @@ def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path):
 
 def test_the_memory_estimate_sees_the_activations_and_limits_joint_passes(tmp_path):
     spec = json.dumps(describe_job("pretraining", tmp_path))
-    found = json.loads(run_module("tests.numerics.kernel_memory", spec, folder=tmp_path).splitlines()[-1])
+    found = json.loads(run_module("tests.numerics.kernel_memory", spec, "tokens", folder=tmp_path).splitlines()[-1])
     gate_up_and_product = 4 * 99 * 3 * WIDE["intermediate_size"]
     assert gate_up_and_product < found["saved"]["layers.1"] < 2 * gate_up_and_product
     assert found["tokens"] == [99, 198, 396, 792, 1024]
@@ -208,6 +208,24 @@ def test_the_memory_estimate_counts_mixed_lengths(tmp_path):
         return json.loads(found.splitlines()[-1])["saved"]["layers.1"]
 
     assert measure_layer(560, 500) - measure_layer(560, 555) == pytest.approx(2.35e6, rel=0.1)
+
+
+def test_the_memory_estimate_counts_all_logits_but_no_activations_of_frozen_layers(tmp_path):
+    """A chunk of 279 tokens has 67 MB of logits. A record that fits it keeps them beside the table's gradient."""
+    model = write_tiled_model(tmp_path / "model", CONFIG | {"hidden_size": 64, "vocab_size": 60000})
+
+    def measure(lengths, labels, **options):
+        records = ({"input_ids": [7] * n, "labels": [-100] * (n - labels) + [7] * labels} for n in lengths)
+        (data := tmp_path / f"{lengths}{labels}.jsonl").write_text("\n".join(map(json.dumps, records)))
+        params = {"model": str(model), "data": str(data), "kernels": 1, "validation": 0} | options
+        found = run_module("tests.numerics.kernel_memory", json.dumps({"params": params}), folder=tmp_path)
+        return json.loads(found.splitlines()[-1])
+
+    equal = measure((400, 400), 390)
+    mixed = measure((400, 270), 2)
+    assert mixed["resident"] == pytest.approx(equal["resident"], abs=20e6)
+    assert mixed["saved"]["<loss>"] - equal["saved"]["<loss>"] == pytest.approx(4 * 60000 * 64, rel=0.05)
+    assert measure((400, 270), 2, frozen_layers=1)["saved"]["layers.0"] == 4 * 400 * 64
 
 
 @pytest.mark.sample(1)

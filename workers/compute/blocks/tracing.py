@@ -322,6 +322,10 @@ class TracingPass(ForwardPass):
         else:
             seconds += self._differentiate(inputs, outputs[0], begin)
         cost = self._meter.end_backward()
+        is_frozen = not (block.is_trained or any(item.requires_grad for item in (*inputs, *outputs[0])))
+        if is_frozen and not has_channels:  # only the trace, which tracks all values, saves its activations
+            kept = sum(item.array.nbytes for item in outputs[0])
+            cost = replace(cost, saved_bytes=kept, partitioned_bytes=0, heap_growth_bytes=0)
         if not has_channels:  # the block's tensors, and the arrays that alias them, keep its activations
             self.tape.refuse_overwrites(shared)
             outputs = [Variable(item.array.copy(), item.requires_grad) for item in outputs[0]], outputs[1]

@@ -11,6 +11,7 @@ from mindspore import Parameter, Tensor
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import CHAIN, Kernels
+from workers.memory.heap import SAVED_ACTIVATIONS
 from workers.numerics.upcasting import upcast
 
 from .tape import Gradients, Operation, Value, allocate, allocate_temporary, copy_to_tensor, read
@@ -88,6 +89,8 @@ class Logits(Operation):
             saved.append(tensor)
         # An odd number of cache lines spreads the rows over the cache's sets.
         logits, memory = allocate((min(len(hidden), step), (len(table) + 15) // 16 * 16 | 16), hidden)
+        if TILE_SAMPLER.is_sampling:
+            self._count_logits(memory, len(hidden))
         for chunk in TILE_SAMPLER.shorten_repeats(chunks, lambda each: slice(each.start, each.start + 1)):
             weights = memory[: len(states[chunk]), : len(table)]
             for tile in self._split_table(weights.T):
@@ -137,6 +140,14 @@ class Logits(Operation):
             kernels.matmul(d_logits, table[tile], d_states, adds=True)
             self.add_products(len(hidden), partial(self._select_counted, d_logits, states), memory[tile])
         return d_table, d_states
+
+    def _count_logits(self, logits: Array, tokens: int) -> None:
+        """Make the memory estimate cover any labels, and the micro-batches that fit one chunk."""
+        logits.fill(0)  # the estimate takes the pool's pages to be resident, also those of tokens without a label
+        if self.wanted[1] and len(logits) < tokens:  # such a micro-batch keeps its logits beside the table's gradient
+            share = len(logits) / tokens
+            added = min(logits.nbytes, self._table.size * logits.itemsize)
+            SAVED_ACTIVATIONS.note(logits.ctypes.data, round(added / share), share)
 
     def _select_counted(self, d_logits: Array, states: Array, tokens: slice) -> tuple[Array, Array]:
         rows = slice(*np.searchsorted(self._tokens, (tokens.start, tokens.stop)))
