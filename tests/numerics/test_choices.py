@@ -9,8 +9,10 @@ from contextlib import closing
 import numpy as np
 import pytest
 
+from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.cann.worker import Worker, WorkerError
+from tests.messages import has_code
 from tests.numerics import choice_runs
 from tests.numerics.choice_draws import STEPS, find_seed, make_draw, moves_chains, read_sizes, write_job
 from tests.numerics.forked import run_module
@@ -26,6 +28,7 @@ from workers.kernels.library import load_library
 from workers.numerics.joining import join_columns, running_jointly
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
+PADDED = ROOT / "tests" / "programs" / "padded"
 
 
 def call_on_cpu(folder, function, *arguments):
@@ -100,6 +103,18 @@ def test_a_joint_product_of_several_chains_equals_separate_ones():
     with running_jointly(2, [left, left, left != 0], lengths=lengths):
         Linear(kernels, ()).add_row_products(left.reshape(-1, 1), right.reshape(-1, 1), found)
     assert found.tobytes() == expected.tobytes()
+
+
+def test_a_block_that_runs_as_python_does_so_for_shapes_that_a_rank_first_sees_without_padding(tmp_path):
+    params = {"lengths": [7, 5] * 10 + [6, 6, 6, 4]}
+    runs = (train(PADDED, 1, tmp_path / mode, params=params, execution=mode) for mode in ("blocks", "eager"))
+    assert len({run.result.weights_sha256 for run in runs}) == 1
+
+
+def test_a_job_is_warned_if_only_a_later_shape_shows_that_a_block_compiles_wrongly(tmp_path):
+    run = train(PADDED, 1, tmp_path, params={"lengths": [7, 7] * 8 + [6, 4, 5, 3] * 2})
+    [note] = (each for each in run.records if each.kind == "note")
+    assert has_code(note.name, "blocks_partly_compiled")
 
 
 def test_running_out_of_memory_does_not_select_portable_code(npu):

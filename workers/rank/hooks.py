@@ -76,18 +76,16 @@ class ConformanceRecorder(Hook):
         self._rank_state.conformance.note_records(self._rank_state.state.step, step.records)
 
 
-class IdleExpertWarner(Hook):
-    """Warns of experts that stay idle. Each rank that computes the loss judges its own micro-batches."""
-
-    def __init__(self, generation: Generation) -> None:
-        super().__init__(generation)
-        self._load = self._rank_state.engine.expert_load
+class Warner(Hook):
+    """Sends the warnings of this rank's passes, and warns of experts that stay idle in its micro-batches."""
 
     def after_update(self) -> None:
         """See Hook.after_update."""
         rank_state = self._rank_state
+        engine = rank_state.engine
         step = rank_state.state.step
-        if text := self._load.end_step(step, rank_state.steps_total):
+        for text in filter(None, (*engine.warnings, engine.expert_load.end_step(step, rank_state.steps_total))):
             rank_state.channel.record(
                 Record("note", self._generation.plan.generation, step, str(text), 0.0, text.parts)
             )
+        engine.warnings.clear()

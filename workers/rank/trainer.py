@@ -17,7 +17,7 @@ this order:
                      notes a requested checkpoint
     update           the optimizer step, a skip or a rollback; then the all-gather of ZeRO-1 weights, the increment of
                      `state.step` and, across numeric classes, the synchronization of the replicas
-    after_update     Auditor compares states; IdleExpertWarner checks the experts' load
+    after_update     Auditor compares states; Warner sends the warnings of the passes
     before_leave     only for a newer plan: Auditor may ask for one more step; Checkpointer secures pending saves;
                      an all-gather of headers commits the step, and the generation ends
     after_step       AnomalyGuard adds a restore point; Evaluator evaluates; ScriptHook runs an elastic script's
@@ -63,7 +63,7 @@ from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.evaluating import Evaluator, RungGate
 from workers.rank.generation import Generation
 from workers.rank.guarding import AnomalyGuard
-from workers.rank.hooks import NO_OBSERVER, PROGRAM_HOOKS, ConformanceRecorder, Hook, IdleExpertWarner, ReducedStep
+from workers.rank.hooks import NO_OBSERVER, PROGRAM_HOOKS, ConformanceRecorder, Hook, ReducedStep, Warner
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
 from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
@@ -118,7 +118,7 @@ class Trainer:
         hooks.append(ConformanceRecorder(self.generation))
         if work.audit:
             hooks.append(self._auditor)
-        hooks += [self._guard, IdleExpertWarner(self.generation)]
+        hooks += [self._guard, Warner(self.generation)]
         schedules_evaluations = work.evaluate_every or work.eval_on_start or work.monitor is not None
         if schedules_evaluations:
             hooks.append(self._evaluator)

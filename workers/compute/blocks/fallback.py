@@ -1,7 +1,7 @@
 """Detection of blocks that MindSpore's compiler would get wrong, by a trial run as Python and by their source.
 
-The compiler drops side effects and turns random draws into constants. The result here depends on a block's kind and
-input shapes only, so that every rank runs the block in the same way.
+The compiler drops side effects and turns random draws into constants. Every rank must run a block in the same way,
+although each tries a new input shape on its own micro-batch. See `may_depend_on_values`.
 """
 
 import inspect
@@ -17,7 +17,7 @@ from mindspore import Parameter, Tensor
 
 from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.compute.blocks.custom_gradients import noting_repeats
 from workers.compute.blocks.differentiation import make_input
 from workers.compute.blocks.python_state import Change, join_names
@@ -126,6 +126,11 @@ def _differ(python: Array, graph: Array, limit: float) -> bool:
         is_equal |= np.minimum(np.abs(others[0]), np.abs(others[1])) > MASK_MAGNITUDE
         is_equal |= np.isnan(others[0]) | np.isnan(others[1])
     return not is_equal.all()
+
+
+def may_depend_on_values(reason: Reason) -> bool:
+    """Return whether a trial on other values of the same shapes could miss this reason to run a block as Python."""
+    return kind_of(reason) in ("python_alias", "python_argument", "python_differs")
 
 
 def describe_compile_error(error: Exception) -> Reason:

@@ -28,6 +28,7 @@ from workers.compute.blocks.fallback import (
     describe_compile_error,
     find_written_state,
     is_unchanged,
+    may_depend_on_values,
     try_as_python,
 )
 from workers.compute.blocks.liveness import list_held_tensors, list_live_values
@@ -81,13 +82,23 @@ class BlockNetwork:
     precision: Precision
     compiles: bool
     """False in eager mode."""
-    graphs: dict[Hashable, CompiledBlock | Reason] = field(default_factory=dict)
-    """For each kind of call, its graph or the reason why it runs as Python."""
+    graphs: dict[tuple[Hashable, ...], CompiledBlock | Reason] = field(default_factory=dict)
+    """For each result of `describe_call`, its graph or the reason why it runs as Python."""
+    python_kinds: dict[Hashable, Reason] = field(default_factory=dict)
+    """By a block's kind and the structure of its arguments, why it is not compiled for any further shape."""
+    warnings: list[Reason] = field(default_factory=list)
+    """Messages that the training loop has yet to send."""
     fallbacks: dict[str, Reason] = field(default_factory=dict)
     """The blocks that have run as Python in blocks mode, each with the first reason."""
     separated: set[type] = field(default_factory=set)
     """The classes of the cells with `bprop` that a block may call more than once."""
     upcast_buffers: UpcastBuffers = field(default_factory=UpcastBuffers)
+
+    def extend_fallbacks(self) -> None:
+        """Apply the trials' findings to all further shapes. Call it only after a batch that every rank traces."""
+        for key, graph in self.graphs.items():
+            if isinstance(graph, Reason) and may_depend_on_values(graph):
+                self.python_kinds.setdefault(key[:2], graph)
 
 
 class ForwardPass:
@@ -366,6 +377,8 @@ class ForwardPass:
             return Reason.of("python_state", name=join_names(varying[:1]))
         key = (*self.describe_call(block, inputs, tree, changes), records, self._is_loss(block))
         if key not in self.blocks.graphs:
+            if reason := self.blocks.python_kinds.get(key[:2]):
+                return reason
             self.batch.report(Activity.COMPILE)
             self._write_keys()  # the trial and the first runs copy them
             trial = self._run_trial(block, inputs, tree)
@@ -373,9 +386,18 @@ class ForwardPass:
             if isinstance(graph, CompiledBlock):
                 graph.assigned = trial.assigned
                 graph = compare_outputs(trial, graph.first_outputs) or graph
+            if isinstance(graph, Reason):
+                self._warn_of_earlier_graphs(block, key[:2], graph)
             self.blocks.graphs[key] = graph
             self.batch.report(Activity.COMPUTE)
         return self.blocks.graphs[key]
+
+    def _warn_of_earlier_graphs(self, block: Block, kind: Hashable, reason: Reason) -> None:
+        """Warn, once for each block, if a trial has found what the trials of other shapes may have missed."""
+        graphs = (graph for key, graph in self.blocks.graphs.items() if key[:2] == kind)
+        is_compiled = any(isinstance(graph, CompiledBlock) for graph in graphs)
+        if is_compiled and may_depend_on_values(reason) and block.path not in self.blocks.fallbacks:
+            self.blocks.warnings.append(Reason.of("blocks_partly_compiled", block=block.path, reason=reason))
 
     def _is_loss(self, block: Block) -> bool:
         """Return whether this call of a block gives the value that is read as the loss."""
@@ -438,7 +460,7 @@ class ForwardPass:
     def describe_call(
         self, block: Block, inputs: Sequence[Variable], tree: Tree, changes: Sequence[Change]
     ) -> tuple[Hashable, ...]:
-        """Return a key that is equal for calls that can share a graph. See Block.get_kind for `changes`."""
+        """Return a key that is equal for calls that can share a graph. It begins with Block.get_kind and `tree`."""
         specs = ((item.array.shape, item.array.dtype, item.requires_grad) for item in inputs)
         kind = block.get_kind(self.is_training, changes)
         return kind, tree, autograd.is_autocasting(), autograd.is_recording(), *specs

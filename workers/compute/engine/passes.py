@@ -139,6 +139,8 @@ class PassRunner:
         self.rollouts: RolloutSource | None = None
         self.max_joint_tokens = 0
         """The size up to which micro-batches share a pass. See workers/numerics/joining.py."""
+        self.warnings: list[Reason] = []
+        """Messages of the passes that the training loop has yet to send."""
         self.group_size = 1
         """The micro-batches in an accumulation group. See workers/numerics/reduction.py."""
         self._own_executor = executor

@@ -107,6 +107,7 @@ class BlockPartitioner:
         with self.loaded.hooks.aside():  # its checks run the program's code
             executor = self.program.create_executor(mesh, stages, tp_group, previous)
         prepared = assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe)
+        prepared.step.warnings = self.program.blocks.warnings
         if isinstance(executor, ShardedExecutor):
             prepared.step.weight_exchange = executor.weight_exchange
         if kernels := self.loaded.hooks.cpu_kernels:

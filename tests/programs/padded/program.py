@@ -1,0 +1,42 @@
+"""A block that MindSpore compiles wrongly only for micro-batches with padding. `params.lengths` has the samples'."""
+
+import numpy as np
+from mindspore import nn, ops
+
+
+class Masking(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.dense = nn.Dense(4, 4)
+
+    def construct(self, x, is_padding):
+        y = other = self.dense(x)
+        if is_padding.sum() > 0:
+            y[:, -1] = 0
+        return ops.tanh(y) + other
+
+
+class Network(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.layer = Masking()
+
+    def construct(self, x, is_padding):
+        return self.layer(x, is_padding).mean(1)
+
+
+def collate(samples):
+    length = max(map(len, samples))
+    x = np.stack([np.pad(each, ((0, length - len(each)), (0, 0))) for each in samples])
+    return x, (x == 0).astype(np.float32), x[:, 0]
+
+
+def build(ctx):
+    rng = np.random.default_rng(0)
+    return ctx.Program(
+        network=Network(),
+        loss=nn.MSELoss(),
+        optimizer=lambda parameters: nn.Adam(parameters, 0.01),
+        dataset=[rng.standard_normal((length, 4), np.float32) for length in ctx.params["lengths"]],
+        collate=collate,
+    )
