@@ -29,7 +29,7 @@ from service.control.lifecycle.exclusions import (
     expire_exclusions,
     locate,
 )
-from service.control.lifecycle.stalls import fail_if_deadlocked, track_stall
+from service.control.lifecycle.stalls import fail_if_deadlocked, stop_if_blocking_shutdown, track_stall
 from service.control.lifecycle.startup import DETAILED, awaits_first_report, describe_startup, get_startup_deadline
 from service.control.lifecycle.stopping import (
     accept_suspension,
@@ -356,7 +356,7 @@ def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
         reconcile_script(draft, offer, secret)
     elif draft.live.is_closing and is_overdue and not is_held_up:
         fail(draft, Cause("HANG", Reason.of("did_not_save"), -1))
-    elif not fail_if_deadlocked(draft):
+    elif not stop_if_blocking_shutdown(draft) and not fail_if_deadlocked(draft):
         record_step_time(draft)
         follow_offer(draft, offer)
         autoscale(draft, offer)

@@ -9,10 +9,11 @@ from dataclasses import replace
 from datetime import timedelta
 
 from service.control.health.failure import Cause, diagnose_hang, find_causes, select_most_severe
+from service.control.health.hang import get_evidence, is_script_working
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.lifecycle.exclusions import excuse_node_faults
-from service.control.lifecycle.stalls import has_default_timeout
+from service.control.lifecycle.stalls import DEFAULT_STEP_TIMEOUT
 from service.control.lifecycle.stopping import end_stopped_generation, find_stop_reason
 from service.control.policies.gate import has_stabilized
 from service.control.ranks.joining import report_missing_capacity
@@ -66,12 +67,11 @@ def _find_deadlock(draft: Draft) -> dict[int, Cause]:
         observed = draft.seen.host(number)
         if not isinstance(observed, Reporting):
             continue
-        evidence = observed.report.stuck
+        evidence = get_evidence(observed.report, draft.seen)
         if evidence is not None and not evidence.is_early and not observed.report.rank.trouble:
             stuck[number] = evidence
-    # A rank may spin while it waits in a collective, so CPU time is a sign of work only if there are no peers.
-    is_busy = any(each.how == "busy" for each in stuck.values())
-    is_working = is_busy and len(members) == 1 and has_default_timeout(draft.job)
+    # A user who lowers `limits.step` wants an infinite loop to end sooner.
+    is_working = draft.job.spec.limits.step >= DEFAULT_STEP_TIMEOUT and is_script_working(stuck, draft.seen)
     since = None
     if len(stuck) >= len(members) and not is_working:
         since = draft.live.symptom_at or draft.now

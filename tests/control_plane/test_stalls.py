@@ -142,6 +142,19 @@ def test_a_storage_outage_is_a_stall_only_while_it_blocks_the_steps(run):
     assert status["stalled_seconds"] == pytest.approx(200, abs=20)
 
 
+@pytest.mark.parametrize("states", [["idle"], ["idle", "idle"], ["busy"]], ids="-".join)
+def test_idle_ranks_delay_a_shutdown_only_for_the_stop_timeout(run, states, monkeypatch):
+    job = Job(run, len(states))
+    job.block(*states)
+    monkeypatch.setattr(run.world, "_agree", lambda plan, group: None)  # blocked ranks never switch to a new plan
+    run.controller.reconciler.drain_all_nodes()
+    run.advance(11, seconds=10)
+    assert run.controller.reconciler.has_ranks
+    run.advance(10, seconds=5)
+    assert run.controller.reconciler.has_ranks == (states == ["busy"])
+    assert job.queries.generations("mine")[0]["outcome"] != "HANG"
+
+
 def start_next_allocation(run):
     """Start another controller on other nodes, after a day in the batch queue."""
     run.controller.close()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.jobfolder.command import is_tokenizing
 from workers.common.storage.disks import names_disk
 from workers.common.storage.retrying import names_data
 from workers.common.wire.activity import Activity, read_device_wait, read_page
@@ -59,9 +60,10 @@ class ProcessTree:
 class HangWatcher:
     """Watches one rank process for signs that it hangs."""
 
-    def __init__(self, process: RankProcess, patience: float, *, is_script: bool = False) -> None:
+    def __init__(self, process: RankProcess, patience: float, script: Sequence[str] = ()) -> None:
         self._process = process
-        self._is_script = is_script
+        self._is_script = bool(script)
+        self._runs_own_loop = bool(script) and not is_tokenizing(script)
         self._patience = patience
         self._history: SampleHistory | None = None
         self._step_seconds = 0.0
@@ -75,6 +77,7 @@ class HangWatcher:
         device_wait = 0
         progress = None
         page_counters = (0, 0)
+        is_unreported = False
         if report.state in IN_STEPS:
             page = self._process.folder / "phase"
             phase, step, counter = read_page(page)
@@ -83,6 +86,10 @@ class HangWatcher:
                 progress = counter
             page_counters = (counter, read_device_wait(page))
             phase, device_wait = _find_computation(phase, *page_counters)
+            if self._runs_own_loop and phase in (Activity.IDLE, Activity.EVALUATE):
+                is_unreported = phase is Activity.IDLE
+                phase = Activity.EVALUATE
+                step = report.applied  # a custom loop may report its steps without updating the page
         state = tree.state
         # Any activity may wait for the disk or the data, and a replacement would too.
         if names_disk(report.trouble) or names_data(report.trouble):
@@ -94,7 +101,7 @@ class HangWatcher:
                 state = "D"
         now = time.monotonic()
         sample = ProcessSample(now, state, tree.cpu_seconds, phase, step, is_compiling, device_wait, progress)
-        sample = replace(sample, page_counters=page_counters)
+        sample = replace(sample, page_counters=page_counters, is_unreported=is_unreported)
         self._history = add_sample(self._history, self._add_signs_of_progress(sample, tree.pids))
         self._step_seconds = report.step_seconds or self._step_seconds
         found = detect_hang(self._history, self._step_seconds, self._patience)

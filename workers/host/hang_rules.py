@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from workers.common.storage.retrying import names_data
-from workers.common.wire.activity import Activity
+from workers.common.wire.activity import SCRIPT_PHASE, Activity
 from workers.common.wire.reports import RankReport, Stuck
 
 STOPPED_SECONDS = 1.0
@@ -97,6 +97,8 @@ class ProcessSample:
     """Whether the training thread is in a sleep call, which ends by itself. Read only while it loads data."""
     page_counters: tuple[int, int] = (0, 0)
     """The progress counter and the sequence number of the device wait, in any activity and kind of job."""
+    is_unreported: bool = False
+    """Whether a script runs code that publishes no activity, so that only a lack of work can show a hang."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +156,7 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     has_moved = (sample.phase, sample.step, sample.device_wait) != (last.phase, last.step, last.device_wait)
     # State R: it runs, or waits for a core. State D: it waits for a disk, which is not its fault.
     is_alive = has_moved or sample.state in "RD" or sample.cpu - before.last_active.cpu >= MIN_CPU_SECONDS
+    is_alive |= _has_worked(before.inactivity.window, sample)  # a slow download uses almost no CPU time
     entered = sample.at if has_moved or sample.state == "D" else before.entered
     compiled = sample.at if sample.is_compiling else max(entered, before.compiled)
     pauses = _update_pauses(before.pauses, last, sample, has_restarted=compiled > before.compiled)
@@ -216,6 +219,8 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
+    if history.last.is_unreported and history.stopped is None:
+        return _check_unreported_activity(history, usual, patience)
     stuck = _check_activity_timeouts(history, usual, patience)
     if not _is_deadlocked(history, usual, patience):
         return stuck or _check_early_timeout(history, usual, patience) or _check_inactivity(history, usual, patience)
@@ -223,6 +228,15 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
     how = "waiting" if sample.phase in BLAMELESS_ACTIVITIES else "idle"
     stuck = stuck or Stuck(how, sample.phase.name.lower(), sample.step, sample.at - history.inactivity.since)
     return msgspec.structs.replace(stuck, how=how, is_deadlocked=True)
+
+
+def _check_unreported_activity(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
+    """Return evidence of a stall or a deadlock in a script's own code, which may work for any length of time."""
+    stuck = _check_inactivity(history, usual, patience)
+    if stuck is None or stuck.seconds < WORK_WINDOW_SECONDS:  # light work shows only over a whole window
+        return None
+    is_deadlocked = _is_deadlocked(history, usual, patience)
+    return msgspec.structs.replace(stuck, phase=SCRIPT_PHASE, is_early=not is_deadlocked, is_deadlocked=is_deadlocked)
 
 
 def _check_inactivity(history: SampleHistory, usual: float, patience: float) -> Stuck | None:

@@ -164,7 +164,7 @@ class SupervisedRank:
         return msgspec.structs.replace(report, failure=failure)
 
     def _monitor(self, has_ended: threading.Event) -> None:
-        watcher = HangWatcher(self.process, self.work.patience, is_script=bool(self.work.script))
+        watcher = HangWatcher(self.process, self.work.patience, self.work.script)
         meter = Meter(self.process.pid, self.process.folder)
         compiler = CompilerWatcher(self.process.kernel_cache)
         while not has_ended.wait(RANK_POLL_SECONDS):

@@ -11,6 +11,7 @@ import msgspec
 from service.control.state.job import Generation
 from service.control.state.observation import Reporting, Seen, Starting
 from workers.common.messages.reason import Reason, kind_of
+from workers.common.wire.activity import SCRIPT_PHASE
 from workers.common.wire.reports import HostReport, Stuck
 
 HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_busy", "silent": "hangs_silent"}
@@ -101,9 +102,39 @@ def _are_deadlocked(stuck: Mapping[int, Stuck], members: Iterable[int], seen: Se
 
 
 def _has_busy_device(report: HostReport, seen: Seen) -> bool:
+    return any(each >= MIN_DEVICE_UTILIZATION for each in _list_utilizations(report, seen))
+
+
+def _list_utilizations(report: HostReport, seen: Seen) -> list[float]:
+    """Return the utilization of each of a rank's accelerators that reports one."""
     node = seen.nodes.get(report.node)
     own = [device for device in (node.devices if node else ()) if device.index in (report.devices or ())]
-    return any((device.utilization or 0.0) >= MIN_DEVICE_UTILIZATION for device in own)
+    return [device.utilization for device in own if device.utilization is not None]
+
+
+def get_evidence(report: HostReport, seen: Seen) -> Stuck | None:
+    """Return a host's evidence. In sink mode, a healthy rank is idle too, so its accelerator must be known to be."""
+    if report.stuck is not None and report.stuck.phase == SCRIPT_PHASE and report.devices:
+        is_idle = bool(_list_utilizations(report, seen)) and not _has_busy_device(report, seen)
+        return report.stuck if is_idle else None
+    return report.stuck
+
+
+def is_script_working(stuck: Mapping[int, Stuck], seen: Seen) -> bool:
+    """Return whether a script whose ranks have all exceeded a timeout may be computing, as in a step callback.
+
+    On CPUs, a rank spins while it waits in a collective, so an idle rank is blocked. On accelerators, an idle rank may
+    be waiting for a busy one, until it counts as deadlocked.
+    """
+    if any(each.is_certain for each in stuck.values()):
+        return False
+    reports = seen.reports(stuck)
+    busy = [each.how == "busy" for each in stuck.values()]
+    if not any(report.devices for report in reports):
+        return all(busy)
+    idle = {number: each for number, each in stuck.items() if each.how != "busy"}
+    has_work = any(busy) or any(_has_busy_device(report, seen) for report in reports)
+    return has_work and not (idle and _are_deadlocked(idle, stuck, seen))
 
 
 def waits_for_storage(report: HostReport) -> bool:
@@ -111,12 +142,15 @@ def waits_for_storage(report: HostReport) -> bool:
     return bool(report.rank.trouble) and kind_of(report.rank.trouble) != "scratch_unwritable"
 
 
-def find_stalled_ranks(generation: Generation, seen: Seen) -> dict[int, Stuck]:
+def find_stalled_ranks(generation: Generation, seen: Seen, *, reports_waits: bool = True) -> dict[int, Stuck]:
     """Return the evidence of each stalled or waiting member, in that order, if it shows that training has stalled.
 
-    It has if most members stall, if peers wait for a stalled member, or if all members wait.
+    It has if most members stall, if peers wait for a stalled member, or if all members wait. Ranks that do not
+    report their waits (`reports_waits`) seem to stall while one of them evaluates, so all must have stalled.
     """
     stalled, waits, silent = _classify_members(generation, generation.hosts, seen, includes_early=True)
+    if not reports_waits:
+        return stalled if len(stalled) + len(silent) == len(generation.hosts) else {}
     are_most_stalled = 2 * len(stalled) > len(generation.hosts)
     # A closing generation whose ranks all wait is left to `limits.stop`.
     do_all_wait = len(waits) + len(silent) == len(generation.hosts) and not generation.is_closing
@@ -144,7 +178,7 @@ def _classify_members(
             silent.append(number)
         if not isinstance(observed, Reporting) or observed.report.exit is not None:
             continue
-        stuck = observed.report.stuck
+        stuck = get_evidence(observed.report, seen)
         if stuck is not None and stuck.is_early and not includes_early:
             stuck = None
         if observed.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for

@@ -16,12 +16,13 @@ from service.control.health.hang import (
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail
 from service.control.lifecycle.exclusions import excuse_node_faults
+from service.control.lifecycle.stopping import end_stopped_generation
 from service.control.state.idle_time import Moment, end_stall, get_time, is_stalled, set_time
-from service.control.state.job import Job
 from workers.common.messages.reason import NOTHING, Reason, is_repeat, kinds_in
 from workers.common.spec.model import Limits
 from workers.common.wire.reports import RankReport, Stuck
 
+DEFAULT_STEP_TIMEOUT: float = Limits.model_fields["step"].default
 MAX_STACKS = 4
 """The number of different stack traces that are recorded for one stall."""
 STACKS_SHARE = 3.0
@@ -34,7 +35,8 @@ FRAME = re.compile(r"^ +\S+ \(.+:\d+\)$", re.MULTILINE)
 
 def track_stall(draft: Draft, reports: list[RankReport]) -> None:
     """Record the start and the end of a stall, and report what blocks the ranks."""
-    stalled = find_stalled_ranks(draft.live, draft.seen)
+    spec = draft.job.spec
+    stalled = find_stalled_ranks(draft.live, draft.seen, reports_waits=spec.is_tokenizing or not spec.is_plain_script)
     if _is_earlier_wait(draft, stalled):
         stalled = {}
     _record_stall(draft, _find_stall_start(draft, stalled))
@@ -117,7 +119,7 @@ def fail_if_deadlocked(draft: Draft) -> bool:
         return False
     members = [number for number in live.hosts if number in draft.wanted_hosts()]
     # The only rank's timeout is a documented multiple of a `limits.step` that the user sets (`Stuck.is_certain`).
-    if len(members) == 1 and not has_default_timeout(draft.job):
+    if len(members) == 1 and draft.job.spec.limits.step != DEFAULT_STEP_TIMEOUT:
         return False
     deadlocked = find_deadlocked_ranks(live, members, draft.seen)
     if not deadlocked:
@@ -129,6 +131,17 @@ def fail_if_deadlocked(draft: Draft) -> bool:
     return True
 
 
-def has_default_timeout(job: Job) -> bool:
-    """Return whether `limits.step` has its default value."""
-    return bool(job.spec.limits.step == Limits.model_fields["step"].default)
+def stop_if_blocking_shutdown(draft: Draft) -> bool:
+    """End a generation whose ranks are still idle `limits.stop` after a shutdown began. Return whether it has ended."""
+    live = draft.live
+    since = get_time(live, Moment.SHUTDOWN)
+    if since is None or not draft.seen.is_shutting_down or not is_stalled(live):
+        return False
+    stalled = find_stalled_ranks(live, draft.seen)
+    may_save = any(stuck.how == "busy" or stuck.phase == "save" for stuck in stalled.values())
+    if may_save or len(stalled) < len(live.hosts) or any(map(waits_for_storage, draft.seen.reports(live.hosts))):
+        return False
+    if draft.awaits(draft.start_timeout(since) + timedelta(seconds=draft.job.spec.limits.stop)):
+        return False
+    end_stopped_generation(draft, Reason.of("did_not_save"))
+    return True

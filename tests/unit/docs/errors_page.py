@@ -95,6 +95,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `gather` | All-gathering the reduced gradients, or waiting for its peers' checkpoint shards. |
 | `apply` | Running the optimizer step. |
 | `evaluate`, `save`, `idle` | Evaluating, writing a checkpoint, or between steps. |
+| `script` | Running a plain script's setup, its custom loop, or dataset sink mode. |
 
 | Rank state | The rank is |
 |---|---|

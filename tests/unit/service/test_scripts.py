@@ -14,14 +14,16 @@ from service.control.effects import SendCommand, required_effects, work_of
 from service.control.health.nodes import NODE_FAILURE_KINDS
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.claims import Offer
+from service.control.state.idle_time import is_stalled
 from service.control.state.job import Generation, Job, Phase, Snapshot
-from service.control.state.observation import HostSeen, Reporting, Seen
+from service.control.state.observation import HostSeen, Node, Reporting, Seen
 from service.settings import ROOT
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
 from tests.unit.service.scheduling.builders import claim, fifo_claim, offers_for
 from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.spec.model import JobSpec
+from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Stuck
 
@@ -171,13 +173,53 @@ def test_deadlocked_ranks_are_terminated_with_their_stacks() -> None:
 
 @pytest.mark.parametrize(
     ("states", "limits", "is_ended"),
-    [(["idle"], {}, True), (["busy"], {}, False), (["busy"], {"step": 30}, True), (["idle", "busy"], {}, True)],
+    [
+        (["idle"], {}, True),
+        (["busy"], {}, False),
+        (["busy"], {"step": 30}, True),
+        (["busy"], {"step": 120}, False),
+        (["idle", "busy"], {}, True),
+        (["busy", "busy"], {}, False),
+    ],
 )
-def test_cpu_time_is_a_sign_of_work_only_for_a_single_rank_with_the_default_timeout(states, limits, is_ended):
+def test_cpu_time_on_all_ranks_is_a_sign_of_work_unless_the_timeout_is_lowered(states, limits, is_ended):
     stuck = {number: standing(number, how) for number, how in enumerate(states, 1)}
     first = turn(running(spec={"limits": limits}), stuck, current=live(hosts=tuple(stuck)))
     assert first.job.phase is Phase.RUNNING
-    then = turn(first.job, stuck, now=61, current=first.generation)
+    then = turn(first.job, stuck, now=121, current=first.generation)
+    assert (then.job.phase is Phase.DRAINING) == is_ended
+
+
+BUSY = Stuck("busy", "compute", 7, 60.0)
+IDLE = Stuck("idle", "compute", 7, 10.0)
+IDLE_SCRIPT = Stuck("idle", "script", 7, 600.0, is_deadlocked=True)
+
+
+@pytest.mark.parametrize(
+    ("evidence", "utilization", "is_shown", "is_ended"),
+    [
+        ([None, IDLE, IDLE], 0.0, False, False),  # rank 0 evaluates alone
+        ([BUSY, IDLE], 0.0, True, False),
+        ([BUSY, msgspec.structs.replace(IDLE, is_deadlocked=True)], 0.0, True, True),
+        ([BUSY, msgspec.structs.replace(BUSY, is_certain=True)], 0.0, True, True),
+        ([IDLE], 0.9, True, False),
+        ([IDLE], None, True, True),
+        ([IDLE_SCRIPT], 0.0, True, True),
+        ([IDLE_SCRIPT], 0.9, False, False),
+        ([IDLE_SCRIPT], None, False, False),
+    ],
+)
+def test_stalls_and_deadlocks_on_accelerators(evidence, utilization, is_shown, is_ended):
+    hosts = {
+        number: Reporting(msgspec.structs.replace(report(number).report, stuck=stuck, devices=(0,), node="a"))
+        for number, stuck in enumerate(evidence, 1)
+    }
+    nodes = {"a": Node("a", "a", {}, devices=(DeviceStatus("npu", 0, utilization=utilization),))}
+    snapshot = Snapshot(running(), live(hosts=tuple(hosts)), tuple(map(host, hosts)), last=1)
+    first = decide(snapshot, NO_ROOM, Seen(hosts, nodes=nodes), at(1), lambda: "ab" * 32)
+    assert is_stalled(first.generation) == is_shown
+    snapshot = replace(snapshot, job=first.job, generation=first.generation)
+    then = decide(snapshot, NO_ROOM, Seen(hosts, nodes=nodes), at(61), lambda: "ab" * 32)
     assert (then.job.phase is Phase.DRAINING) == is_ended
 
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.eventually import eventually
+from workers.common.jobfolder.command import TOKENIZE_SCRIPT
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.reports import RankReport, Stuck
 from workers.host import hang_evidence
@@ -177,10 +178,11 @@ def watch(tmp_path, monkeypatch, request):
     monkeypatch.setattr(hang_evidence, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: next(clock)}))
     monkeypatch.setattr(hang_evidence, "_stack", lambda pid: "")
     process = SimpleNamespace(folder=tmp_path, pid=os.getpid(), output=Output(tmp_path / "none"))
-    watcher = hang_evidence.HangWatcher(process, PATIENCE, is_script=getattr(request, "param", "") == "script")
+    script = {"script": ("train.py",), "tokenization": TOKENIZE_SCRIPT}.get(getattr(request, "param", ""), ())
+    watcher = hang_evidence.HangWatcher(process, PATIENCE, script)
 
-    def sample(seconds, step_seconds=USUAL, pids=()):
-        report = RankReport("training", step_seconds=step_seconds)
+    def sample(seconds, step_seconds=USUAL, pids=(), step=0):
+        report = RankReport("training", step_seconds=step_seconds, applied=step)
         tree = hang_evidence.ProcessTree("S", 0, frozenset(), pids)
         *_, stuck = (watcher.sample(report, tree, is_compiling=False) for _ in range(seconds))
         sample.latest = stuck
@@ -227,6 +229,43 @@ def test_a_long_rollout_is_no_hang_but_a_stalled_token_is(page, watch, step_seco
             page.advance()  # a token, or a poll while a reward function runs
             assert watch(limit, step_seconds) is None
         assert watch(1, step_seconds) == ("idle", "compute")
+
+
+@pytest.mark.parametrize("watch", ["script"], indirect=True)
+def test_an_idle_script_that_publishes_no_activity_stalls_and_then_deadlocks(page, watch):
+    assert watch(120) is None
+    assert watch(480) == ("idle", "script")
+    assert (watch.latest.is_early, watch.latest.is_deadlocked) == (True, False)
+    watch(1)
+    assert (watch.latest.is_early, watch.latest.is_deadlocked) == (False, True)
+
+
+@pytest.mark.parametrize("watch", ["program", "tokenization"], indirect=True)
+def test_other_ranks_have_no_timeout_between_steps(page, watch):
+    assert watch(700) is None
+
+
+def test_a_script_that_publishes_no_activity_may_compute_for_any_time():
+    assert judged(ProcessSample(at, "R", at, Activity.EVALUATE, 0, is_unreported=True) for at in range(4000)) is None
+
+
+def test_light_work_is_no_stall_with_a_short_step_timeout():
+    history = None
+    for at in range(100):
+        history = add_sample(history, ProcessSample(at, "S", at / 20, Activity.EVALUATE, 0, is_unreported=True))
+        assert detect_hang(history, 0, 3) is None
+
+
+@pytest.mark.parametrize("watch", ["script"], indirect=True)
+@pytest.mark.parametrize("phase", [Activity.IDLE, Activity.EVALUATE], ids=["alone", "after Model.train"])
+def test_the_steps_of_a_custom_loop_are_progress(page, watch, phase):
+    page.enter(phase, 7)
+    assert not any(watch(100, step=step) for step in range(7, 10))
+
+
+def test_a_slow_download_is_not_idle():
+    samples = (ProcessSample(at, "S", 0, Activity.COMPUTE, 7, counters=ProcessCounters(at << 16)) for at in range(100))
+    assert judged(samples).how == "busy"
 
 
 def test_each_pass_restarts_the_early_timeout(page, watch):

@@ -19,6 +19,8 @@ DEVICE_WAIT = struct.Struct("<Q")
 """Follows PAGE. The sequence number of the rank's oldest unfinished wait for its own device, or 0."""
 PAGE_BYTES = PAGE.size + DEVICE_WAIT.size
 MEMORY_FILE = "muster-activity"
+SCRIPT_PHASE = "script"
+"""The `Stuck.phase` of a script that publishes no activity: in its setup, a custom loop or dataset sink mode."""
 
 
 class Activity(IntEnum):
