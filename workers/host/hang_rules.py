@@ -233,7 +233,7 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
 def _check_unreported_activity(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
     """Return evidence of a stall or a deadlock in a script's own code, which may work for any length of time."""
     stuck = _check_inactivity(history, usual, patience)
-    if stuck is None or stuck.seconds < WORK_WINDOW_SECONDS:  # light work shows only over a whole window
+    if stuck is None:
         return None
     is_deadlocked = _is_deadlocked(history, usual, patience)
     return msgspec.structs.replace(stuck, phase=SCRIPT_PHASE, is_early=not is_deadlocked, is_deadlocked=is_deadlocked)
@@ -248,7 +248,8 @@ def _check_inactivity(history: SampleHistory, usual: float, patience: float) -> 
     if sample.phase not in (Activity.COMPILE, Activity.EVALUATE):
         return None
     seconds = sample.at - history.inactivity.since
-    limit = max(IDLE_SHARES[sample.phase] * patience, MAX_USUAL_STEPS * usual)
+    # Light work shows only over a whole window.
+    limit = max(IDLE_SHARES[sample.phase] * patience, MAX_USUAL_STEPS * usual, WORK_WINDOW_SECONDS)
     return Stuck("idle", sample.phase.name.lower(), sample.step, seconds, is_early=True) if seconds >= limit else None
 
 

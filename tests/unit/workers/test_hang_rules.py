@@ -252,7 +252,7 @@ def test_a_script_that_publishes_no_activity_may_compute_for_any_time():
 def test_light_work_is_no_stall_with_a_short_step_timeout():
     history = None
     for at in range(100):
-        history = add_sample(history, ProcessSample(at, "S", at / 20, Activity.EVALUATE, 0, is_unreported=True))
+        history = add_sample(history, ProcessSample(at, "S", at / 20, Activity.EVALUATE, 0))
         assert detect_hang(history, 0, 3) is None
 
 
