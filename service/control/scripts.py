@@ -10,6 +10,7 @@ from datetime import timedelta
 
 from service.control.health.failure import Cause, diagnose_hang, find_causes, select_most_severe
 from service.control.health.hang import get_evidence, is_script_working
+from service.control.health.retries import list_comparable_failures
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.lifecycle.exclusions import excuse_node_faults
@@ -36,7 +37,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
     if causes:
         causes = excuse_node_faults(draft, causes)
         draft.record_faults(causes)
-        cause = select_most_severe(causes.values(), draft.snapshot.past)
+        cause = select_most_severe(causes.values(), list_comparable_failures(draft.snapshot))
         emit_evidence(draft, [other for other in causes.values() if not is_repeat(other.text, cause.text)])
         fail(draft, cause)
     elif draft.next is not None:

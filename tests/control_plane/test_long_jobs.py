@@ -180,6 +180,20 @@ def test_a_script_that_fails_after_each_pass_of_its_loop_ends(monkeypatch):
         cluster.until(lambda: cluster.phases["job"] == "FAILED")
 
 
+@pytest.mark.parametrize(("budgets", "attempts"), [({}, 2), ({"USER": 3}, 4), ({"USER": None}, 2)])
+def test_a_script_without_visible_steps_gets_the_retries_that_it_sets(budgets, attempts):
+    script = JobSpec.model_validate({"name": "job", "bundle": DIGEST, "script": "train.py", "budgets": budgets})
+    with create_cluster() as cluster:
+        cluster.jobs.append("job")
+        RequestStore(cluster.engine).submit("job", script, cluster.now)
+        for _ in range(attempts):
+            cluster.until(lambda: cluster.trains("job") == 1)
+            [host] = list_ranks(cluster, "job")
+            host.update_report(step=0, applied=0, state="failed", failure=Failure("step", "OSError: a bug", "", 0))
+            cluster.until(lambda host=host: host.is_dead)
+        cluster.until(lambda: cluster.phases["job"] == "FAILED")
+
+
 def test_redone_steps_do_not_restore_the_budget():
     with create_cluster() as cluster:
         job = LongJob(cluster, layout={"stages": RANKS})

@@ -97,6 +97,17 @@ def within_budget(snapshot: Snapshot, kind: str) -> bool:
     return budget is None or _count_spent_retries(snapshot, kind) < budget
 
 
+def list_comparable_failures(snapshot: Snapshot) -> list[PastFailure]:
+    """Return the failures that end a script if they recur at the same step.
+
+    Without visible steps, all are at step 0, however far apart they are. A limit that the spec sets then decides.
+    """
+    job = snapshot.job
+    has_no_steps = job.spec.is_plain_script and job.step == 0
+    limited = {kind for kind, budget in job.spec.budgets.items() if has_no_steps and budget is not None}
+    return [each for each in snapshot.past if each.kind not in limited]
+
+
 def _has_stalled(snapshot: Snapshot, kind: str) -> bool:
     """Return whether a trial without a retry limit keeps crashing, so that its sweep would never end."""
     if kind != "RANK_CRASH" or not snapshot.sweep or snapshot.job.spec.budget(kind) is not None:
