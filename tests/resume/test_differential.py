@@ -55,6 +55,7 @@ RERUN = {
     "pynative_warmed_noise": "the seeded operator StandardNormal",
     "assigned_constant": "share the memory",
     "new_assigned_constant": "share the memory",
+    "pynative_swapped_weights": "new memory",
     "new_gradient_function": "after_grad",
     "pynative_traced": "<lambda>",
     "dataset_callback": "the prefetching data pipeline",
@@ -168,8 +169,15 @@ def test_jit_functions_and_aliases_follow_restored_parameters_through_two_kills(
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("shape", ["pynative_replaced_rate", "pynative_replaced_rate_loop"])
-def test_set_data_after_a_jit_run_is_ignored_after_a_resume_too_and_then_causes_a_rerun(new_job, plain, shape):
+@pytest.mark.parametrize("shape", ["pynative_replaced_rate", "pynative_best_weights"])
+def test_a_call_resumes_with_the_memory_that_its_jit_functions_keep(new_job, plain, shape):
+    job = new_job(shape).run("kill", "0/step-3").run("kill", "0/step-5").run()
+    assert (job.points()[0], job.files()) == ("0/step-5", plain(shape).files())
+    assert "rerun" not in [event.kind for event in job.events]
+
+
+def test_set_data_after_a_jit_run_is_ignored_by_a_resumed_loop_too_and_then_causes_a_rerun(new_job, plain):
+    shape = "pynative_replaced_rate_loop"
     resumed = new_job(shape).run("kill", "0/step-3").run()
     assert (resumed.points()[0], resumed.files()) == ("0/step-3", plain(shape).files())
     rerun = new_job(shape).run("kill", "0/step-5")

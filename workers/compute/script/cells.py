@@ -55,11 +55,11 @@ class Cells:
         for path, item in self._list_paths():
             self._first_names.setdefault(path, item.name)
         self._addresses = {id(item): locate_tensor(item) for _, item in self._parameters()}
-        self.bindings.begin_call({id(item): key for key, item in self._parameters()})
+        self.bindings.begin_call(dict(self._parameters()))
 
     def bind_graphs(self, signatures: Mapping[str, list[str]]) -> None:
         """See `Bindings.bind_signatures`."""
-        self.bindings.bind_signatures(signatures, [item for _, item in self._parameters()])
+        self.bindings.bind_signatures(signatures)
 
     def _list_paths(self) -> Iterator[tuple[str, Parameter]]:
         for number, cell in enumerate(self._cells):

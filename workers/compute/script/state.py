@@ -8,18 +8,21 @@ import sys
 import threading
 import traceback
 from collections.abc import Collection
+from itertools import chain
 from pathlib import PurePath
 from types import FunctionType
 from typing import Any
 
 import mindspore as ms
 import msgspec
+import numpy as np
 import xxhash
-from mindspore import nn
+from mindspore import Tensor, nn
 from mindspore.common.generator import default_generator
 from mindspore.train import Model
 
 from workers.common.messages.compact import compact
+from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.training_loop import (
     get_operator_seeds,
@@ -27,6 +30,7 @@ from workers.compute.internals.training_loop import (
     is_model_training,
     set_model_training,
 )
+from workers.compute.script.cells import to_array
 from workers.compute.script.compilations import (
     VARIABLES,
     Compilation,
@@ -42,7 +46,7 @@ from workers.compute.script.pipeline import Pipeline
 from workers.compute.script.rng import changed_rngs, read_rngs, write_rngs
 from workers.snapshot import nodes
 from workers.snapshot.calls import Restore
-from workers.snapshot.graph import ObjectGraph
+from workers.snapshot.graph import Delta, ObjectGraph
 from workers.snapshot.streams import list_streams
 
 
@@ -56,6 +60,8 @@ class Saved(msgspec.Struct, frozen=True):
     phases: dict[str, str] = {}
     compilations: list[Compilation] | None = None
     """Release 0.5.0 and earlier did not record them."""
+    initial_memory: dict[str, bytes] = {}
+    """The values that `@jit` graphs use in place of parameters that `set_data` has replaced, by checkpoint key."""
 
 
 class CallState:
@@ -106,7 +112,7 @@ class CallState:
         for thread in threading.enumerate():
             if thread.name == "asyn_save_ckpt":  # the file belongs to the steps before this snapshot
                 thread.join()
-        delta = self._graph.capture(self._pipeline.graph.paths, self._log.tensors.reduce)
+        delta, initial = self._capture_objects()
         shared = list(delta.excluded)
         if self._shares_rngs:
             shared += sorted(changed_rngs(self._rngs))
@@ -115,7 +121,7 @@ class CallState:
         problems += [compact("heard_resume_constant_tensor", path) for path in self._log.tensors.list_changed()]
         if self._log.problem:
             problems.append(self._log.problem)
-        if stale := self._bindings.find_problem():
+        if stale := self._bindings.find_problem(initial):
             problems.append(stale)
         if self._seeds != _read_seeds():
             problems.append(compact("heard_resume_unrestorable", "mindspore.set_seed"))
@@ -129,8 +135,20 @@ class CallState:
             if isinstance(item, nn.Cell | Model)
         }
         phases = {path: phase for path, (_, phase) in read_modes(self._graph).items()}
-        saved = Saved(delta.data, read_rngs(), modes, phases, self._log.entries)
+        values = {key: to_array(memory).tobytes() for key, memory in initial.items()}
+        saved = Saved(delta.data, read_rngs(), modes, phases, self._log.entries, values)
         return msgspec.msgpack.encode(saved), next(iter(problems), "")
+
+    def _capture_objects(self) -> tuple[Delta, dict[str, Tensor]]:
+        """Return the changes since the baseline, and the result of `Bindings.find_initial_memory`."""
+        created = []
+
+        def reduce(item: Any) -> Any:
+            created.append(item)
+            return self._log.tensors.reduce(item)
+
+        delta = self._graph.capture(self._pipeline.graph.paths, reduce)
+        return delta, self._bindings.find_initial_memory(chain(created, self._graph.objects.values()))
 
     def prepare(self, data: bytes, *, is_own: bool, is_over: bool, is_exact: bool) -> tuple[Restore, str]:
         """Deserialize a state. Return the function that applies it, and why the result may be wrong.
@@ -143,11 +161,15 @@ class CallState:
         is_logged = saved.compilations is not None
         compilations = (saved.compilations or []) if is_exact else []
         self._log.validate(compilations)
+        initial = self._bindings.alias_parameters(saved.initial_memory)  # before the restore gives them new memory
 
         def apply(skipped_rngs: Collection[str]) -> None:
             self._log.repeat(compilations, skipped_rngs)
             apply_delta()
-            self._bindings.bind_repeated()
+            for key, memory in initial.items():
+                values = np.frombuffer(saved.initial_memory[key], to_array(memory).dtype)
+                restore_tensor(memory, values.reshape(memory.shape))
+            self._bindings.bind_repeated(initial)
             if is_exact and not is_logged:
                 self._compile_last_batch()
             # Without the log, the next step may compile a training graph, which needs the modes of the first step.

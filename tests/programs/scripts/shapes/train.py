@@ -737,6 +737,40 @@ def pynative_reloaded():
     report(net, optimizer)
 
 
+def pynative_best_weights():
+    """Early stopping loads the best weights, and a new optimizer continues. `score` keeps the first call's memory."""
+    net, optimizer, model = build()
+    inputs = ms.Tensor(arrays()[0])
+
+    @ms.jit
+    def score(x):
+        return net(x)
+
+    stop = train.EarlyStopping("eval_loss", patience=1, min_delta=9, restore_best_weights=True)
+    model.fit(4, data(), data(5), callbacks=[on(step_end=lambda params: score(inputs)), stop, Points(1)])
+    optimizer = nn.Momentum(net.trainable_params(), 0.02, 0.9)
+    ms.Model(net, nn.CrossEntropyLoss(), optimizer).train(2, data(), [Points()])
+    report(net, optimizer, score=digest([score(inputs)]))
+
+
+def pynative_swapped_weights():
+    """Between two steps, only an alias and the optimizer refer to the memory of the trained weight."""
+    net, optimizer, model = build()
+    weight = net[0].weight
+    kept = []
+
+    def swap_out(params):
+        kept.append(ms.Tensor(0.0).assign_value(weight))
+        weight.set_data(weight * 0.5)
+
+    def swap_in(params):
+        if kept:
+            weight.set_data(kept.pop())
+
+    model.train(2, data(), [Points(), on(step_begin=swap_in, step_end=swap_out)])
+    report(net, optimizer)
+
+
 def pynative_views():
     """A callback keeps a row of a weight, and a parameter is its transpose."""
     net, optimizer, model = build()
