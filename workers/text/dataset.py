@@ -37,7 +37,7 @@ from workers.text.templates import is_template_file, read_source
 from workers.text.tokenized import IGNORE_INDEX
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 13
+CACHE_VERSION = 14
 """Increment when the same input would give different cache files."""
 KEPT_TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 """Reward functions need these, also if they are special tokens, as in TeleChat3."""

@@ -30,6 +30,7 @@ FIELD_NOTES = {
     "text_nulls_kept": attrgetter("kept_nulls"),
     "text_nulls_removed": attrgetter("removed_nulls"),
     "text_whole_floats": attrgetter("whole_floats"),
+    "text_converted_dates": attrgetter("converted_dates"),
 }
 """The notes that count records and name their fields, with the function that lists a record's."""
 

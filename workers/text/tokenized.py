@@ -9,7 +9,7 @@ from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.text.readers.record import Record, find_field
 from workers.text.schemas import deserialize, parse_list
-from workers.text.tokenizer import Tokens
+from workers.text.tokenizer import Tokens, unmask
 
 IGNORE_INDEX = -100
 LOSS_MASKS = ("completion_mask", "assistant_masks", "loss_mask")
@@ -27,6 +27,8 @@ def read_documents(record: Record, vocab_size: int | None) -> list[Tokens]:
     if find_field(record, ("attention_mask",)):
         mask = _read_integers(record, "attention_mask", len(tokens))
     _note_shifted_mask(record, tokens[mask != 0])
+    if len(np.unique(unmask(tokens[mask == 0]))) > 1:  # such as the first document of a mask that is numbered from 0
+        record.warnings.append("text_mask_removes_text")
     if record.is_legacy:
         if _may_be_packed(record, tokens, mask):
             record.warnings.append("text_rows_not_split")
@@ -165,6 +167,8 @@ def _read_integers(record: Record, name: str, count: int | None = None) -> Array
     count = len(values) if count is None else count
     if name in LOSS_MASKS + LOSS_WEIGHTS and not record.is_legacy:  # factors of the loss are often floats
         values = [int(value) if value in (0, 1) else value for value in values]
+    if name == "labels" and not record.is_legacy:  # DuckDB can write them as floats
+        values = [int(value) if isinstance(value, float) and value.is_integer() else value for value in values]
     if len(values) != count or not all(isinstance(value, int) and abs(value) < 2**63 for value in values):
         raise record.reject(name, values, Reason.of("text_expects_integers", count=count))
     return np.array(values, np.int64)

@@ -166,3 +166,9 @@ def test_nulls_that_reward_functions_do_not_get_are_noted(model):
     data = load_dataset([path], model, TextOptions(64, False, prompts=True))
     assert data.train[0].columns == {"kwargs": {"x": 1}}
     assert has_code("\n".join(data.notes), "text_nulls_removed", fields="'kwargs.y', 'kwargs.x'")
+
+
+@pytest.mark.parametrize(("value", "codes"), [(1704153600000, ["text_converted_dates"]), (1704153600, [])])
+def test_dates_that_a_table_has_converted_are_noted(model, value, codes):
+    _, notes = read(model, write_records(model.parent, call("f", {"day": value})))
+    assert list_codes(notes) == codes

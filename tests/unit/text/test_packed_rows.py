@@ -38,6 +38,7 @@ ROWS = {
     "TRL": ROW | LENGTHS,
     "TRL with masks": LENGTHS | {"input_ids": ROW["input_ids"], "completion_mask": TRAINED, "assistant_masks": [1] * 9},
     "a mask of floats": LENGTHS | {"input_ids": ROW["input_ids"], "loss_mask": [*map(float, TRAINED)]},
+    "labels of floats": ROW | LENGTHS | {"labels": [*map(float, ROW["labels"])]},
     "ms-swift": {"input_ids": ROW["input_ids"], "loss_scale": [*map(float, TRAINED)], "position_ids": POSITIONS},
     "LLaMA-Factory's weights": ROW | {"loss_weights": [*map(float, TRAINED)], "position_ids": POSITIONS},
     "TRL with padded documents": {
@@ -168,6 +169,8 @@ def test_fractional_weights_are_refused_or_named(ctx, tmp_path):
         ({"loss_mask": [0, 0, 1, 1, 0], "attention_mask": [1, 1, 1, 1, 0]}, []),
         ({"loss_mask": [0, 1, 1, 0, 0], "attention_mask": [1, 1, 1, 1, 0]}, ["text_mask_shifted"]),
         ({"assistant_masks": [0, 0, 1, 1, 0]}, []),
+        ({"attention_mask": [0, 0, 1, 1, 1]}, ["text_mask_removes_text"]),
+        ({"input_ids": [1, 2, 3, 4, 4], "labels": [1, 2, 3, 4, -100], "attention_mask": [1, 1, 1, 0, 0]}, []),
         ({"loss_mask": [-100, -100, 1, 1, 1]}, ["text_mask_values"]),
         ({"completion_mask": [0, 0, 1, 2, 2]}, ["text_mask_values"]),
     ],

@@ -6,6 +6,7 @@ import io
 import json
 import lzma
 import os
+import re
 import tracemalloc
 
 import pyarrow.parquet
@@ -174,6 +175,59 @@ def test_strings_of_the_json_type_are_unquoted(tmp_path, create_job, encode):
     cells = pyarrow.array(['"a\\nb"', '{"x": 1}', "null", None]).cast(pyarrow.json_())
     create_job({"a.parquet": format_parquet(cells)}).run()
     assert read_documents(tmp_path / "out") == encode(["a\nb", '{"x": 1}'])
+
+
+def test_a_field_within_the_json_type_is_read(tmp_path, create_job, encode):
+    cells = pyarrow.array(['{"text": "a\\nb"}', '{"text": null}', None, '{"x": 1}', "{"]).cast(pyarrow.json_())
+    job = create_job({"a.parquet": format_parquet(cells, "meta")}, column="meta.text", skip_bad_records=True)
+    assert job.run()["skipped_records"] == 2
+    assert read_documents(tmp_path / "out") == encode(["a\nb"])
+
+
+@pytest.fixture
+def earlier_rules(monkeypatch):
+    """Read files as release 0.6.0 did, until `undo`."""
+    monkeypatch.setattr(documents, "_unquote", lambda text: text)
+    monkeypatch.setattr("workers.tokens.tokenizing.columns.PRINTED_INTEGERS", re.compile("(?!)"))
+    monkeypatch.setattr("workers.tokens.tokenizing.job.RULES_VERSION", 1)
+    return monkeypatch
+
+
+def format_json_type(texts):
+    return format_parquet(pyarrow.array([*map(json.dumps, texts)]).cast(pyarrow.json_()))
+
+
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_only_misread_parts_of_an_earlier_release_are_redone(tmp_path, create_job, encode, earlier_rules, is_new_job):
+    files = {"a.parquet": format_json_type(["a"]), "b.parquet": format_parquet(["b"]), "c.jsonl": format_lines(["c"])}
+    job = create_job(files, part_size=100)
+    earlier_rules.setattr("workers.tokens.tokenizing.output.Output.finish", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        job.run()
+    earlier_rules.undo()
+    job = job.resubmit() if is_new_job else job
+    job.run()
+    assert read_documents(tmp_path / "out") == encode(["a", "b", "c"])
+    assert job.reports[0][:2] == (2, 3)
+    assert job.resubmit().run()["documents"] == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "column"), [("json.parquet", "text"), ("ids.csv", "input_ids"), ("plain.parquet", "text")]
+)
+def test_a_misread_dataset_of_an_earlier_release_is_refused(tmp_path, create_job, earlier_rules, name, column):
+    files = {"json.parquet": format_json_type(["a"]), "ids.csv": 'input_ids,id\n"[1, 2]",1\n'}
+    job = create_job({name: files.get(name, format_parquet(["a"]))}, column=column)
+    counts = job.run()
+    earlier_rules.undo()
+    manifest = json.loads((path := tmp_path / "out/manifest.json").read_text())
+    del manifest["details"]["rules_version"]
+    path.write_text(json.dumps(manifest))
+    if name in files:
+        with pytest.raises(ProgramError, match=pattern("tokenize_outdated_dataset", files=str(tmp_path / "in" / name))):
+            job.resubmit().run()
+    else:
+        assert job.resubmit().run() == counts
 
 
 BAD_LINES = {'{"text": "a"\n': "text_json", '{"body": "a"}\n': "tokenize_no_field", '{"text": ["a"]}\n': "text_field"}

@@ -93,6 +93,8 @@ class Record(dict[str, Any]):
         """The null fields that the model gets."""
         self.whole_floats: list[str] = []
         """The fields with a value such as 5.0 that the model gets."""
+        self.converted_dates: list[str] = []
+        """The fields with a timestamp that the model gets, and that may have been a string."""
 
     @classmethod
     def of_error(cls, error: ProgramError, file: str, line: int) -> "Record":

@@ -12,6 +12,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
 from workers.text.readers.decoding import CHUNK_BYTES, INVALID, MARK_INVALID, has_control_bytes
+from workers.text.readers.files import JSON_TYPE
 from workers.text.readers.record import Record, is_missing
 
 MAX_LISTED_FIELDS = 12
@@ -53,8 +54,14 @@ def find_parquet_path(schema: Any, column: str, file: str) -> list[str]:
 
 
 def _describe_fields(fields: Any) -> dict[str, Any]:
-    is_struct = import_library("pyarrow").types.is_struct
-    return {field.name: _describe_fields(field.type) if is_struct(field.type) else "" for field in fields}
+    return {field.name: _describe_type(field.type) for field in fields}
+
+
+def _describe_type(kind: Any) -> dict[str, Any] | str | None:
+    """A path ends early at the JSON type, as at a null, because the schema does not have its keys."""
+    if import_library("pyarrow").types.is_struct(kind):
+        return _describe_fields(kind)
+    return None if str(kind) == JSON_TYPE else ""
 
 
 def find_path(fields: Mapping[str, Any], column: str) -> list[str]:

@@ -5,7 +5,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
 from itertools import chain, groupby
+from typing import Any
 
 import msgspec
 
@@ -14,13 +16,13 @@ from workers.common.messages.reason import Reason, error_code
 from workers.common.storage.threads import map_ahead
 from workers.text.readers.decoding import is_cut, is_oversized, read_chunks, read_fragments, reject_size
 from workers.text.readers.delimited import read_table
-from workers.text.readers.files import JSON_TYPE, PARQUET_BATCH_ROWS, open_parquet, reading
+from workers.text.readers.files import JSON_TYPE, PARQUET_BATCH_ROWS, SIGNATURES, open_parquet, reading
 from workers.text.readers.json_stream import read_json
 from workers.text.readers.record import Record
 from workers.tokens.stores import FileChanged
-from workers.tokens.tokenizing.columns import find_parquet_path, get_text
+from workers.tokens.tokenizing.columns import TOKEN_COLUMN, find_parquet_path, get_text
 from workers.tokens.tokenizing.formats import detect_input_format, is_text_name
-from workers.tokens.tokenizing.inputs import CONCURRENT_READS, InputSource, Piece, Unit
+from workers.tokens.tokenizing.inputs import CONCURRENT_READS, Input, InputSource, Piece, Unit
 from workers.tokens.tokenizing.settings import Settings
 
 MAX_WHOLE_CHARACTERS = 1 << 20
@@ -179,16 +181,25 @@ def _read_rows(source: InputSource, piece: Piece, column: str) -> Iterator[Recor
     """Yield the rows of a Parquet file's piece, without reading the other columns."""
     with open_parquet(source) as file:
         path = find_parquet_path(file.schema_arrow, column, source.name)
+        field = ".".join(path)
+        decode = _parse_object if field.count(".") < column.count(".") else _unquote
         number = sum(file.metadata.row_group(index).num_rows for index in range(piece.start))
         groups = list(range(piece.start, piece.stop or file.num_row_groups))
-        for batch in file.iter_batches(PARQUET_BATCH_ROWS, groups, [".".join(path)], use_threads=False):
+        for batch in file.iter_batches(PARQUET_BATCH_ROWS, groups, [field], use_threads=False):
             values = batch.column(batch.schema.names.index(path[0]))
             for name in path[1:]:
                 values = values.flatten()[values.type.get_field_index(name)]  # unlike `field`, it keeps outer nulls
             is_json = str(values.type) == JSON_TYPE
             for value in values.to_pylist():
                 number += 1
-                yield Record({column: _unquote(value) if is_json else value}, source.name, number, is_row=True)
+                yield Record({field: decode(value) if is_json else value}, source.name, number, is_row=True)
+
+
+def _parse_object(text: str | None) -> Any:
+    """Return the value of JSON text. Invalid text is returned as it is, and so lacks the field."""
+    with suppress(ValueError, RecursionError):
+        return json.loads(text or "null")
+    return text
 
 
 def _unquote(text: str | None) -> str | None:
@@ -197,6 +208,19 @@ def _unquote(text: str | None) -> str | None:
         value = json.loads(text or "null")
         return value if value is None or isinstance(value, str) else text
     return text
+
+
+def was_misread(item: Input, column: str, environment: Mapping[str, str]) -> bool:
+    """Return whether rules before version 2 may have tokenized a file's printed token ids or JSON quotes as text."""
+    if TOKEN_COLUMN.fullmatch(column):
+        return True
+    file = item.open(environment)
+    if SIGNATURES.get(file.read_range(0, min(item.size, len(b"PAR1")))) != "parquet":
+        return False
+    with open_parquet(InputSource(file)) as table:
+        first, *rest = find_parquet_path(table.schema_arrow, column, item.location)
+        field = reduce(lambda outer, name: outer.type.field(name), rest, table.schema_arrow.field(first))
+    return str(field.type) == JSON_TYPE
 
 
 def _read_whole(source: InputSource) -> Iterator[str | LongDocument]:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
-from itertools import chain
+from functools import cache, partial
+from itertools import chain, compress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,6 +23,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import poll_intervals
+from workers.common.storage.threads import map_ahead
 from workers.common.wire.activity import Activity
 from workers.text.readers.files import SUFFIXES, get_suffix
 from workers.text.threads import open_pool
@@ -30,11 +31,19 @@ from workers.text.tokenizer import Tokenizer, list_tokenizer_files
 from workers.tokens.locations import escape_name, open_location
 from workers.tokens.manifest import SKIPPED_FILE, Manifest
 from workers.tokens.megatron import MegatronWriter
-from workers.tokens.tokenizing.documents import DocumentReader, PieceTally
+from workers.tokens.tokenizing.documents import DocumentReader, PieceTally, was_misread
 from workers.tokens.tokenizing.duplicates import Duplicate, find_duplicates
 from workers.tokens.tokenizing.encoding import DocumentEncoder, choose_end_token
 from workers.tokens.tokenizing.formats import is_archive_name
-from workers.tokens.tokenizing.inputs import Input, Unit, choose_unit_size, find_change, list_inputs, plan_units
+from workers.tokens.tokenizing.inputs import (
+    CONCURRENT_READS,
+    Input,
+    Unit,
+    choose_unit_size,
+    find_change,
+    list_inputs,
+    plan_units,
+)
 from workers.tokens.tokenizing.output import Output, Receipt, add_counts
 from workers.tokens.tokenizing.plan import RULES_VERSION, Plan, TokenizerInfo, digest_files
 from workers.tokens.tokenizing.settings import Settings
@@ -82,6 +91,7 @@ class Tokenization:
         self._finished: set[int] = set()
         self._counts: Counter[str] = Counter()
         self._report_due = 0.0
+        self._was_misread = cache(partial(was_misread, column=settings.column, environment=rank.environment))
 
     def run(self) -> None:
         """Do this rank's share. Rank 0 returns only when the dataset is complete."""
@@ -99,11 +109,11 @@ class Tokenization:
         self._total = len(plan.units)
         if manifest:
             self._output.check_finished(manifest, plan)
+            self._check_rules(manifest, plan)
             self._announce([])
         else:
             request = plan.digest(sorted(set(self._settings.inputs)))
-            is_reusable = partial(_is_reusable, tokenizer=tokenizer, skips=self._settings.skip_bad_records)
-            receipts = self._output.take_over(plan, request, files, is_reusable)
+            receipts = self._output.take_over(plan, request, files, partial(self._is_reusable, tokenizer=tokenizer))
             self._work(plan, tokenizer, self._share_remaining(plan, receipts))
             self._await_others()
             _refuse_change(plan, self._list_inputs()[0], info)
@@ -179,6 +189,26 @@ class Tokenization:
             plan = current
         _refuse_change(plan, inputs, tokenizer)
         return plan
+
+    def _check_rules(self, manifest: Manifest, plan: Plan) -> None:
+        """Raise ProgramError if an earlier release has finished the dataset, and may have misread its inputs."""
+        if "rules_version" not in manifest.details and (names := self._list_misread(plan.inputs)):
+            output = str(self._output.location)
+            raise ProgramError(Reason.of("tokenize_outdated_dataset", output=output, files=abridge(names, 3)))
+
+    def _is_reusable(self, receipt: Receipt, unit: Unit, tokenizer: Tokenizer) -> bool:
+        """Return whether this job would write a finished unit's part again as it is."""
+        if receipt.rules_version < 2 and self._list_misread([piece.input for piece in unit]):
+            return False
+        has_skipped = bool(receipt.count()["skipped_records"])
+        if receipt.rules_version >= 1:
+            return self._settings.skip_bad_records or not has_skipped
+        # Release 0.4.0 skipped records that are now read, took archives for text, and parsed Unigram's special tokens.
+        has_known_formats = all(get_suffix(piece.input.location) in SUFFIXES for piece in unit)
+        return has_known_formats and not has_skipped and not tokenizer.hides_special_pieces
+
+    def _list_misread(self, inputs: Sequence[Input]) -> list[str]:
+        return [each.location for each in compress(inputs, map_ahead(self._was_misread, inputs, CONCURRENT_READS))]
 
     def _share_remaining(self, plan: Plan, receipts: Mapping[int, Receipt]) -> list[int]:
         """Announce the unfinished units. The largest come first, so that the ranks end at about the same time."""
@@ -288,16 +318,6 @@ def _refuse_change(plan: Plan, inputs: Sequence[Input], tokenizer: TokenizerInfo
         raise ProgramError(Reason.of("tokenize_input_changed", files=tokenizer.name))
     if why := find_change([*plan.inputs, *plan.redundant], inputs):
         raise ProgramError(why)
-
-
-def _is_reusable(receipt: Receipt, unit: Unit, tokenizer: Tokenizer, skips: bool) -> bool:
-    """Return whether this job would write a finished unit's part again as it is."""
-    has_skipped = bool(receipt.count()["skipped_records"])
-    if receipt.rules_version == RULES_VERSION:
-        return skips or not has_skipped
-    # Release 0.4.0 skipped records that are now read, took archives for text, and parsed Unigram's special tokens.
-    has_known_formats = all(get_suffix(piece.input.location) in SUFFIXES for piece in unit)
-    return has_known_formats and not has_skipped and not tokenizer.hides_special_pieces
 
 
 def _log_omissions(ignored: Sequence[str], duplicates: Sequence[Duplicate]) -> None:

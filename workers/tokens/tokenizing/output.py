@@ -28,7 +28,7 @@ from workers.tokens.manifest import (
 )
 from workers.tokens.tokenizing.documents import PieceTally
 from workers.tokens.tokenizing.inputs import CONCURRENT_READS, Unit
-from workers.tokens.tokenizing.plan import Plan, digest_files
+from workers.tokens.tokenizing.plan import RULES_VERSION, Plan, digest_files
 
 PART_FILE = re.compile(r"part-[0-9]{5,}\.(bin|idx|json)")
 RECEIPT_FILE = re.compile(r"part-[0-9]{5,}\.json")
@@ -247,6 +247,7 @@ def _create_manifest(plan: Plan, receipts: list[Receipt]) -> Manifest:
         parts=tuple(receipt.part for receipt in receipts if receipt.part),
         details={
             "digest": plan.digest(plan.units),
+            "rules_version": RULES_VERSION,
             "revision": tokenizer.revision,
             "options": plan.options,
             "counts": dict(add_counts(receipts)),

@@ -10,8 +10,8 @@ from workers.tokens.megatron import choose_dtype
 from workers.tokens.tokenizing.inputs import Input, Unit
 
 MIN_NAME_DIGITS = 5
-RULES_VERSION = 1
-"""Increment when the same files would give other units or tokens. Plans and receipts of release 0.4.0 have 0."""
+RULES_VERSION = 2
+"""Increment when the same files would give other units or tokens. Release 0.4.0 had 0, and 0.5.0 and 0.6.0 had 1."""
 
 
 class TokenizerInfo(msgspec.Struct, frozen=True):
