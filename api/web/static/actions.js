@@ -5,6 +5,7 @@ import { attempt, choose, confirm, el, idempotencyHeader, once, request, role, T
 import { isPretraining, openBranchDialog } from "./branch.js";
 import { canChange } from "./caller.js";
 import { isReproducible } from "./diagnosis.js";
+import { translateMessage } from "./messages.js";
 import { isPlainScript } from "./scripts.js";
 import { openPage, siteUrl } from "./urls.js";
 
@@ -24,10 +25,15 @@ function canScale({ spec }) {
   return role === "operator" ? spec.shards !== 1 : (spec.goal ?? "train") === "train" && min < (max ?? initial);
 }
 
+/** Append to a dialog's text what a running script loses when it is stopped. */
+function addStopWarning(text, job) {
+  return job.phase === "RUNNING" && job.continuation ? `${text}\n\n${translateMessage(job.continuation, job.continuation_parts)}` : text;
+}
+
 async function scale(job, send) {
   const { min, max, initial } = job.spec.ranks;
   const text = fill(isPlainScript(job.spec) ? words.confirm_scale_script : words.confirm_scale, { min, max: max ?? initial });
-  const ranks = await confirm(text, { min, max: max ?? initial, value: job.desired_ranks ?? (job.ranks || initial) });
+  const ranks = await confirm(addStopWarning(text, job), { min, max: max ?? initial, value: job.desired_ranks ?? (job.ranks || initial) });
   if (ranks !== null) await send("scale", { ranks });
 }
 
@@ -101,7 +107,7 @@ function listActions(job, { path, hasCheckpoint, show, latest, followReplays }) 
   const common = [
     branch,
     canScale(job) ? button(words.scale, () => scale(latest(), send)) : null,
-    job.desired_paused ? button(words.resume, () => send("resume")) : button(words.pause, confirmThen(words.confirm_pause, "pause")),
+    job.desired_paused ? button(words.resume, () => send("resume")) : button(words.pause, () => confirmThen(addStopWarning(words.confirm_pause, latest()), "pause")()),
     button(words.cancel, confirmThen(words.confirm_cancel, "cancel"), "danger"),
   ];
   const rare = [
