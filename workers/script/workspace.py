@@ -8,6 +8,7 @@ from pathlib import Path
 
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Seal, read_summaries
 from workers.common.storage.workspace import StoredWorkspace
 from workers.data.mirror import Mirror
 from workers.script.attempt import Attempt
@@ -52,9 +53,15 @@ def guard_checkpoints(attempt: Attempt, files: FileTracker) -> None:
             noted.add(kind_of(reason))
             attempt.record_text("note", reason)
 
-    run = SavedFile("", attempt.plan.generation, attempt.rank, len(attempt.plan.members), attempt.start.step, 0)
-    attempt.keeper = CheckpointKeeper(files, run, attempt, warn)
+    run = SavedFile("", attempt.plan.generation, attempt.rank, len(attempt.plan.members), 0, 0)
+    attempt.keeper = CheckpointKeeper(files, run, attempt, warn, lambda: _read_reached_step(attempt))
     sys.addaudithook(attempt.keeper.observe_event)
+
+
+def _read_reached_step(attempt: Attempt) -> int:
+    """Return the furthest step that an earlier attempt has reported."""
+    entries = read_summaries(attempt.storage, attempt.work.job)
+    return max([attempt.start.step, *(entry.ended for entry in entries if isinstance(entry, Seal))])
 
 
 def _upload_periodically(attempt: Attempt) -> None:

@@ -22,7 +22,9 @@ from workers.snapshot.saves import CHECKPOINT_SUFFIXES, MINDSPORE_SUFFIXES, Save
 
 KEPT_FOLDER = ".muster-kept"
 KEPT_SUFFIX = ".kept"
-"""Added to a kept file that the script deletes, as a recursive search for checkpoints finds it too."""
+"""Hides a kept file from a script that searches its folder recursively, to load or delete checkpoints."""
+PASSING_RUNS = 2
+"""A run that is killed during a save leaves a partial file, so one run's last save replaces no earlier one."""
 FILES_PER_SAVE = 16
 """A release visits every guarded file, so a script that writes many small files pays for only this many per save."""
 COMMAND_EVENTS = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen"})
@@ -40,9 +42,16 @@ class Progress(Protocol):
 
 
 class CheckpointKeeper:
-    """One rank's guard of all ranks' checkpoints. `run` identifies the run, and has its checkpoint's step."""
+    """One rank's guard of all ranks' checkpoints. `run` identifies the run."""
 
-    def __init__(self, files: FileTracker, run: SavedFile, progress: Progress, warn: Callable[[Reason], None]) -> None:
+    def __init__(
+        self,
+        files: FileTracker,
+        run: SavedFile,
+        progress: Progress,
+        warn: Callable[[Reason], None],
+        read_reached_step: Callable[[], int],
+    ) -> None:
         self._files = files
         self._workdir = files.workdir
         self._run = run
@@ -52,10 +61,13 @@ class CheckpointKeeper:
         self._lock = threading.RLock()
         self._thread = threading.local()
         os.register_at_fork(after_in_child=self._replace_lock)
-        earlier = self._read_earlier_saves()
+        earlier = self._read_earlier_saves(read_reached_step)
         self._resumable = {str(self._workdir / save.name): save for save in _select_trained(earlier)}
         self.has_earlier_checkpoints = bool(self._resumable)
         """Whether an earlier run has saved a checkpoint during training."""
+        has_weights = any(path.endswith(MINDSPORE_SUFFIXES) for path in self._resumable)
+        self._releasing_suffixes = MINDSPORE_SUFFIXES if has_weights else CHECKPOINT_SUFFIXES
+        """A file of metrics or optimizer state does not replace the weights."""
         self._ahead = self._find_existing(earlier)
         """The earlier runs' files that this run has not passed."""
         latest = {str(self._workdir / save.name): save for save in self._ahead}
@@ -67,17 +79,20 @@ class CheckpointKeeper:
         self._has_stepped = False
         self.loaded: SavedFile | None = None
         """The latest checkpoint of an earlier run that the script has read before its first step."""
+        with contextlib.suppress(OSError):
+            self._drop(_select_superseded(self._ahead))
 
     def _replace_lock(self) -> None:
         self._lock = threading.RLock()  # another thread may have held it during the fork
 
-    def _read_earlier_saves(self) -> list[SavedFile]:
+    def _read_earlier_saves(self, read_reached_step: Callable[[], int]) -> list[SavedFile]:
         saves = [save for save in self._journal.read_all() if save.generation != self._run.generation]
         if saves:
             return saves
-        # Release 0.6.0 recorded the files without their steps.
-        names = (self._name(path) for path in self._files.earlier_files if path.endswith(CHECKPOINT_SUFFIXES))
-        saves = [replace(self._run, name=name, generation=0) for name in names]
+        # Release 0.6.0 recorded the files without their steps, so each may be of the job's furthest step.
+        names = [self._name(path) for path in self._files.earlier_files if path.endswith(CHECKPOINT_SUFFIXES)]
+        step = read_reached_step() if names else 0
+        saves = [replace(self._run, name=name, generation=0, step=step) for name in names]
         with contextlib.suppress(OSError):  # a full disk must not fail the script
             for save in saves:
                 SaveJournal(self._files.store, 0, save.rank).append(save)
@@ -90,15 +105,15 @@ class CheckpointKeeper:
         found = []
         folders: dict[tuple[int, Path], SavedFile] = {}
         for save in sorted(versions.values(), key=lambda save: (save.generation, save.step, save.ordinal)):
-            places = [*self._list_kept(save), *([self._workdir / save.name] if latest[save.name] is save else ())]
+            places = [self._locate_kept(save), *([self._workdir / save.name] if latest[save.name] is save else ())]
             if any(map(os.path.isfile, places)):
                 found.append(save)
                 folders |= {(save.generation, place.parent): save for place in places}
         for (_, folder), save in folders.items():
             with contextlib.suppress(OSError):
-                found += [
-                    replace(save, name=str(Path(save.name).with_name(each.name))) for each in folder.glob("*.json")
-                ]
+                names = [each.name.removesuffix(KEPT_SUFFIX) for each in folder.iterdir()]
+                beside = [Path(save.name).with_name(name) for name in names if name.endswith(".json")]
+                found += [replace(save, name=str(path)) for path in beside]
         return sorted(dict.fromkeys(found), key=lambda save: save.generation)
 
     def has_saved(self) -> bool:
@@ -119,7 +134,7 @@ class CheckpointKeeper:
             if event in COMMAND_EVENTS:
                 self._link_all()
             elif event == "os.remove":
-                self._observe_removal(_resolve(args[0], args[1]), is_by_path=args[1] in (None, -1))
+                self._keep(_resolve(args[0], args[1]))
             elif event == "os.rename":
                 self._observe_rename(_resolve(args[0], args[2]), _resolve(args[1], args[3]), is_script=is_script)
             else:
@@ -146,12 +161,6 @@ class CheckpointKeeper:
             save = self._resumable.get(path)
             if save is not None and (self.loaded is None or self.loaded.is_passed_by(save)):
                 self.loaded = save
-
-    def _observe_removal(self, path: str, *, is_by_path: bool) -> None:
-        self._keep(path)
-        is_kept = path.startswith(f"{self._workdir / KEPT_FOLDER}/") and path.endswith(CHECKPOINT_SUFFIXES)
-        if is_kept and is_by_path:  # `shutil.rmtree` uses descriptors, and fails if a folder gets another file
-            _preserve(Path(path), Path(path + KEPT_SUFFIX), needs_copy=False)
 
     def _observe_rename(self, source: str, target: str, *, is_script: bool) -> None:
         is_folder = bool(source) and Path(source).is_dir()
@@ -189,11 +198,7 @@ class CheckpointKeeper:
         return path.removeprefix(f"{self._workdir}/")
 
     def _locate_kept(self, save: SavedFile) -> Path:
-        return self._workdir / KEPT_FOLDER / f"generation-{save.generation}" / save.name.lstrip("/")
-
-    def _list_kept(self, save: SavedFile) -> tuple[Path, Path]:
-        kept = self._locate_kept(save)
-        return kept, kept.with_name(kept.name + KEPT_SUFFIX)
+        return self._workdir / KEPT_FOLDER / f"generation-{save.generation}" / (save.name.lstrip("/") + KEPT_SUFFIX)
 
     def _keep(self, path: str, *, needs_copy: bool = False) -> None:
         """Keep a guarded file that is about to change. A hard link does not survive a write in place."""
@@ -251,7 +256,7 @@ class CheckpointKeeper:
         return all(map(Path.is_file, paths)) and filecmp.cmp(*paths, shallow=False)
 
     def _release(self, saves: Iterable[SavedFile]) -> None:
-        saves = [save for save in saves if save.name]
+        saves = [save for save in saves if save.name.endswith(self._releasing_suffixes)]
         if not saves or not self._ahead:
             return
         self._unreleased += saves
@@ -267,8 +272,8 @@ class CheckpointKeeper:
         self._ahead = [save for save in self._ahead if save not in dropped]
         self._guarded = {path: entry for path, entry in self._guarded.items() if entry[0] not in dropped}
         for save in passed:
-            for kept in self._list_kept(save):
-                kept.unlink(missing_ok=True)
+            kept = self._locate_kept(save)
+            kept.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # this ends at the first folder that has other files
                 for folder in kept.parents[: len(kept.parents) - len(self._workdir.parents) - 1]:
                     folder.rmdir()
@@ -294,6 +299,19 @@ def _select_trained(saves: Sequence[SavedFile]) -> list[SavedFile]:
     counted = {(save.generation, save.rank) for save in saves if not save.name}
     trained = [save for save in saves if save.name and (save.step or (save.generation, save.rank) not in counted)]
     return [save for save in trained if save.name.endswith(MINDSPORE_SUFFIXES)] or trained
+
+
+def _select_superseded(saves: Sequence[SavedFile]) -> list[SavedFile]:
+    """Return the saves that several later runs have passed, but without lasting long enough to release them."""
+    furthest: dict[str, dict[tuple[int, int], SavedFile]] = {}
+    for save in sorted(saves, key=lambda save: (save.step, save.ordinal)):
+        furthest.setdefault(Path(save.name).suffix, {})[save.generation, save.rank] = save
+
+    def count_passing_runs(save: SavedFile) -> int:
+        later = (each for each in furthest[Path(save.name).suffix].values() if each.generation > save.generation)
+        return len({each.generation for each in later if save.is_passed_by(each)})
+
+    return [save for save in saves if count_passing_runs(save) >= PASSING_RUNS]
 
 
 def _resolve(target: Any, folder: int | None = None, *, follows_link: bool = False) -> str:

@@ -34,8 +34,8 @@ class Run:
         self.warnings = []
         self.progress = SimpleNamespace(step=entered, entered=entered, has_hooks=True, has_begun_training=True)
         self.files = FileTracker(Path(), Path("../resume"), rank)
-        run = SavedFile("", generation, rank, ranks, 10, 0)
-        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append)
+        run = SavedFile("", generation, rank, ranks, 0, 0)
+        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append, lambda: 30)
         OBSERVERS.append(self.keeper.observe_event)
 
     def save(self, step, *names):
@@ -60,7 +60,7 @@ def workdir(tmp_path, monkeypatch):
 
 def read_kept():
     files = (path for path in Path(KEPT_FOLDER).rglob("*") if path.is_file())
-    return {str(path.relative_to(KEPT_FOLDER)): path.read_text() for path in files}
+    return {str(path.relative_to(KEPT_FOLDER)).removesuffix(".kept"): path.read_text() for path in files}
 
 
 def remove_as_mindspore():
@@ -101,7 +101,7 @@ def test_a_file_is_kept_however_it_is_destroyed(destroy):
     Run(2)
     destroy()
     assert read_kept() == {"generation-1/out/a.ckpt": "30"}
-    assert Path(KEPT_FOLDER, "generation-1/out/a.ckpt").stat().st_mode & stat.S_IRUSR
+    assert Path(KEPT_FOLDER, "generation-1/out/a.ckpt.kept").stat().st_mode & stat.S_IRUSR
 
 
 def test_each_run_is_kept_until_a_save_has_passed_it():
@@ -206,9 +206,35 @@ def test_a_kept_file_survives_a_recursive_cleanup():
         Run(generation)
         for path in list(Path().rglob("*.ckpt")):
             path.unlink()
-    assert read_kept() == {"generation-1/out/a.ckpt.kept": "30"}
+    assert read_kept() == {"generation-1/out/a.ckpt": "30"}
     Run(5).save(30, "out/a.ckpt")
     assert not Path(KEPT_FOLDER).exists()
+
+
+def test_a_recursive_search_finds_no_kept_file():
+    Run(1).save(30, "out/net-30.ckpt", "out/meta.json")
+    second = Run(2)
+    shutil.rmtree("out")
+    second.save(5, "out/net-5.ckpt")
+    assert len(read_kept()) == 2
+    assert [*Path().rglob("*.ckpt"), *Path().rglob("*.json")] == [Path("out/net-5.ckpt")]
+
+
+def test_a_history_does_not_replace_the_weights():
+    Run(1).save(30, "a.ckpt", "meta.json")
+    second = Run(2).save(5, "a.ckpt", "meta.json").save(31, "history.pkl")
+    assert read_kept() == {"generation-1/a.ckpt": "30", "generation-1/meta.json": "30"}
+    second.save(35, "a.ckpt")
+    assert not read_kept()
+
+
+@pytest.mark.parametrize("has_steps", [True, False])
+def test_runs_that_end_right_after_their_only_save_accumulate_no_copies(has_steps):
+    for generation in range(1, 8):
+        progress = Run(generation).progress
+        progress.has_begun_training = has_steps
+        Path("a.ckpt").write_text(str(generation))
+    assert read_kept() == {"generation-5/a.ckpt": "5", "generation-6/a.ckpt": "6"}
 
 
 def test_the_cost_of_a_save_does_not_grow_with_the_number_of_files(monkeypatch):
@@ -231,7 +257,9 @@ def test_files_of_an_earlier_release_are_kept():
     Path("a.ckpt").write_text("old")
     Run(2).save(5, "a.ckpt")
     assert read_kept() == {"generation-0/a.ckpt": "old"}
-    Run(3).save(11, "a.ckpt")
+    Run(3).save(29, "a.ckpt")
+    assert read_kept() == {"generation-0/a.ckpt": "old"}
+    Run(4).save(30, "a.ckpt")
     assert not read_kept()
 
 
