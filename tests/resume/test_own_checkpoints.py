@@ -12,6 +12,7 @@ from tests.resume.test_object_store import S3Job
 from tests.s3_server import run_moto
 from tests.unit.service.test_scripts import script
 from workers.common.messages.reason import Reason, kinds_in
+from workers.common.storage.lineage import Checkpoint, branch, read_lineage
 from workers.common.wire.protocol import Cadence, Plan
 from workers.data.outputs import list_output_files
 from workers.snapshot.keeping import KEPT_FOLDER
@@ -19,6 +20,7 @@ from workers.snapshot.keeping import KEPT_FOLDER
 pytestmark = pytest.mark.mindspore
 
 SCRIPT = ROOT / "tests/programs/scripts/saving/train.py"
+SUFFIXES = (".ckpt", ".safetensors", ".npz", ".kept")
 OTHER_WAYS = ["per_minutes", "best", "cleared", "cleared_by_a_command", "own_loop", "silent_loop", "with_baseline"]
 
 
@@ -39,11 +41,26 @@ def new_job(servers, tmp_path):
 
 
 def read_checkpoints(folder):
-    return {path.read_bytes() for path in folder.rglob("*") if path.suffix in (".ckpt", ".safetensors", ".npz")}
+    return {path.read_bytes() for path in folder.rglob("*") if path.suffix in SUFFIXES}
 
 
 def last_decision(job):
     return kinds_in(Reason("", job.events[-1].name_parts))
+
+
+def continue_job(source, clone):
+    """Give a new job the latest checkpoint of another, as `muster clone --resume` does."""
+    start = [each for each in read_lineage(source.storage, source.name) if isinstance(each, Checkpoint)][-1]
+    branch(clone.storage, start, clone.name)
+    clone.generation = source.generation
+    return clone
+
+
+def run_to_end(job):
+    """Return the codes of each note, and the last report."""
+    with job.launch() as ([rank], _):
+        eventually(rank.has_exited, TIMEOUT_SECONDS)
+    return [kinds_in(Reason("", record.name_parts)) for record in rank.records if record.kind == "note"], rank.report
 
 
 def check_reruns(job, folder):
@@ -84,6 +101,44 @@ def test_checkpoints_that_a_child_process_writes_are_kept(new_job):
     assert not (job.run().workdir / KEPT_FOLDER).exists()
 
 
+@pytest.mark.endurance
+def test_a_rerun_in_sink_mode_keeps_checkpoints_until_it_has_passed_them(new_job):
+    job = new_job("sink").run("kill", "0/step-5")
+    assert (furthest := read_checkpoints(job.workdir))
+    assert furthest == read_checkpoints(job.run("kill", "0/step-3").workdir / KEPT_FOLDER)
+    assert not (job.run("kill", "0/step-6").workdir / KEPT_FOLDER).exists()
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize(("folder", "last_point", "has_note"), [("shared", "0/step-9", True), ("", "0/step-12", False)])
+def test_a_clone_reports_that_its_script_asks_for_other_epochs(new_job, tmp_path, folder, last_point, has_note):
+    def variables(_):
+        return {"OUT": str(tmp_path / folder) if folder else "out"}
+
+    source = new_job("remaining_epochs", variables=variables).run("pause", "0/step-4")
+    clone = continue_job(source, new_job("remaining_epochs", variables=variables, name="clone"))
+    notes, _ = run_to_end(clone)
+    assert [point for point in clone.points() if "step" in point][-1] == last_point
+    assert notes == ([{"resume_other_epochs"}] if has_note else [])
+
+
+def test_a_clone_of_a_finished_script_trains_the_added_epochs(new_job):
+    source = new_job("fit", variables=lambda _: {"EPOCHS": "2"}).run()
+    clone = continue_job(source, new_job("fit", name="clone")).run()
+    assert [point for point in clone.points() if "step" in point] == [f"0/step-{step}" for step in range(7, 13)]
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize("shape", ["fit", "stopped_early"])
+def test_a_clone_of_a_finished_script_trains_nothing_else(new_job, shape):
+    source = new_job(shape).run()
+    clone = continue_job(source, new_job(shape, name="clone"))
+    notes, report = run_to_end(clone)
+    assert notes == [{"resume_call_over"}]
+    assert not [point for point in clone.points() if "step" in point]
+    assert report.result.weights_sha256 == source.report.result.weights_sha256
+
+
 def test_a_rollback_keeps_the_checkpoints_after_musters(new_job):
     job = new_job("resumable", checkpoint=Cadence(4, 0)).run("kill", "0/step-8")
     furthest = (job.workdir / "out/net-3_1.ckpt").read_bytes()
@@ -102,13 +157,13 @@ def test_kept_checkpoints_survive_the_loss_of_all_nodes_on_s3(servers, tmp_path,
 
         def export():
             files = list_output_files(job.storage, job.name, "")
-            return {name: b"".join(chunks) for name, _, chunks in files if name.endswith(".ckpt")}
+            return {name: b"".join(chunks) for name, _, chunks in files if name.endswith(SUFFIXES)}
 
         job.run("pause", "0/step-9")
         assert len(furthest := export()) == 2
         job.run("pause", "0/step-5").run("pause", "0/step-3")
         assert {
-            f"{KEPT_FOLDER}/generation-1/{name}": data for name, data in furthest.items()
+            f"{KEPT_FOLDER}/generation-1/{name}.kept": data for name, data in furthest.items()
         }.items() < export().items()
         job.run()
         assert sorted(export()) == ["out/rank_0/net-4_3.ckpt", "out/rank_1/net-4_3.ckpt"]

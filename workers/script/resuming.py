@@ -130,7 +130,7 @@ class Resumer:
             saved = self._attempt.saved_resume
             must_resume = self._attempt.is_forced and not self.is_left_alone
             if must_resume and not saved.reruns:
-                return self._resume_weights(call, self._earlier[index])
+                return self._resume_weights(index, call)
             self._report_rerun(self.problem or saved.problem or compact("heard_resume_no_snapshot"))
         return None
 
@@ -228,16 +228,34 @@ class Resumer:
         unknown = saved - self._cells.list_keys()
         return compact("heard_resume_unrestorable", min(unknown)) if unknown else ""
 
-    def _resume_weights(self, call: Call, saved: Place) -> Resumption | None:
+    def _resume_weights(self, index: int, call: Call) -> Resumption | None:
         """Resume from a checkpoint that has no usable snapshot."""
+        saved = self._earlier[index]
+        is_last_of_source = index == len(self._earlier) - 1 and not self._attempt.saved_resume.job
+        source_total = self._attempt.start.head.get("resume", {}).get("steps_total")
+        is_extensible = is_last_of_source and saved.is_over and source_total == self._attempt.start.step
+        if is_extensible:  # it has not stopped early, so this job trains the epochs that it adds
+            saved = msgspec.structs.replace(saved, is_over=False)
         place = convert_place(saved, call.epochs, call.start, has_state=False)
         if place is None:
             return None
+        if is_last_of_source and self._attempt.rank == 0:
+            self._note_changed_call(index, call, place, is_extensible=is_extensible)
         why = compact("heard_resume_weights_only" if self._attempt.is_inherited else "heard_resume_no_snapshot")
         self.problem = self.problem or why
         self.job_step = self._attempt.start.step
         self._attempt.announce(compact("heard_resume_inexact", why), reruns=False)
         return Resumption(place, place.steps - call.start.steps, lambda _: self.restore_checkpoint(place))
+
+    def _note_changed_call(self, index: int, call: Call, place: Place, *, is_extensible: bool) -> None:
+        """Say if another job's position leaves nothing to train, or may count other epochs than this call does."""
+        stored = find_newest(self._attempt, index)
+        source_epochs = stored.snapshot.epochs if stored else place.epoch if is_extensible else call.epochs
+        if place.is_over:
+            self._attempt.record_text("note", Reason.of("resume_call_over"))
+        elif source_epochs != call.epochs:
+            note = Reason.of("resume_other_epochs", mine=call.epochs, theirs=source_epochs, done=place.epoch)
+            self._attempt.record_text("note", note)
 
     def release(self) -> None:
         """Drop the baseline, which keeps the script's objects alive."""

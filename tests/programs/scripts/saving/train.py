@@ -16,7 +16,7 @@ OUT = os.environ.get("OUT", "out")
 
 def fit(*callbacks, **options):
     net, _, model = build()
-    model.train(4, data(**options), [*callbacks, Points()])
+    model.train(int(os.environ.get("EPOCHS", "4")), data(**options), [*callbacks, Points()])
     return net
 
 
@@ -100,6 +100,50 @@ def silent_loop():
 def resuming_loop():
     path = f"{OUT}/last.npz"
     own_loop(prints=False, first=int(np.load(path)["step"]) + 1 if os.path.exists(path) else 1)
+
+
+def remaining_epochs():
+    """It subtracts the epochs of its latest checkpoint."""
+    net, _, model = build()
+    os.makedirs(OUT, exist_ok=True)
+    done = len(list(Path(OUT).glob("*.ckpt")))
+    if done:
+        ms.load_checkpoint(f"{OUT}/{done}.ckpt", net)
+    save = on(epoch_end=lambda params: ms.save_checkpoint(net, f"{OUT}/{done + params.cur_epoch_num}.ckpt"))
+    model.train(4 - done, data(), [save, Points()])
+
+
+def sink():
+    """MindSpore's sink loop with a simulated device queue, because a CPU has none: 6 sinks of 2 batches."""
+
+    class Queue:
+        def __init__(self, rows, *_):
+            self.batches = iter(rows.repeat(4))
+
+        def __iter__(self):
+            return iter([()])
+
+        def sink_size(self):
+            return 2
+
+        continue_send = stop_send = release = sink_size
+
+    def connect(network, queue):
+        def run_sink():
+            return [network(*next(queue.batches)) for _ in range(2)][-1]
+
+        run_sink.set_train, run_sink.get_parameters = network.set_train, network.get_parameters
+        run_sink.get_func_graph_proto = lambda: None
+        return run_sink
+
+    train.model.DatasetHelper, train.model.connect_network_with_dataset = Queue, connect
+    net, _, model = build()
+    model._train_process = lambda *args: model._train_dataset_sink_process(*args[:4], 2, *args[4:])
+    model.train(6, data(), [keep_one(saved_network=net), Points()], dataset_sink_mode=True, sink_size=2)
+
+
+def stopped_early():
+    fit(train.LambdaCallback(on_train_epoch_end=lambda run: run.request_stop()))
 
 
 def unsaved():
