@@ -59,6 +59,8 @@ class InheritedCollate:
             mixed = _list_columns(self._collate(copy_sample(items)))
             has_same_shapes = [column.shape for column in unmixed] == [column.shape for column in mixed]
             return has_same_shapes and not _is_random(self._collate_unmixed, items) and self._blends(items, unmixed)
+        except MemoryError:  # the choice must not depend on free memory
+            raise
         except Exception:  # noqa: BLE001 - it needs different samples, or a full batch
             return False
 

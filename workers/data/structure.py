@@ -139,6 +139,8 @@ class TreeBuilder:
             with preserving_generators():
                 seed_sample(0)
                 self._read_first_row(dataset, {})
+        except MemoryError:  # the choice must not depend on free memory
+            raise
         except Exception:  # noqa: BLE001 - the job reports the error when it reads the row
             return False
         return True

@@ -1,9 +1,11 @@
 """Classification of MindSpore's errors by their text, because it raises RuntimeError for nearly everything.
 
 Many startup checks read an error as "this code or operator is unsupported", and choose another way. After a fault of
-the device, that would hide the cause, and the rank could choose differently from its peers.
+the device or a failed allocation, that would hide the cause, and the rank could choose differently from its
+peers.
 """
 
+import errno
 import os
 import re
 import sys
@@ -34,12 +36,16 @@ def is_hardware_fault(error: BaseException) -> bool:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an allocation has failed on an accelerator."""
-    return isinstance(error, RuntimeError) and _has_accelerator() and bool(OUT_OF_MEMORY.search(str(error)))
+    """Return whether an allocation has failed, on the host or on an accelerator."""
+    if isinstance(error, OSError):
+        return error.errno == errno.ENOMEM
+    return isinstance(error, MemoryError) or (
+        isinstance(error, RuntimeError) and bool(OUT_OF_MEMORY.search(str(error)))
+    )
 
 
 def raise_if_fault(error: BaseException) -> None:
-    """Raise an error again if an accelerator has failed or run out of memory."""
+    """Raise an error again if an allocation or an accelerator has failed."""
     if is_out_of_memory(error) or is_hardware_fault(error):
         raise error
 
@@ -48,7 +54,7 @@ def attribute_to_device(error: BaseException, summary: str) -> str:
     """Return an error's summary, within a message that names the accelerator if that was the cause."""
     kind = os.environ.get(DEVICE_VARIABLE, "").upper()
     errors = [error, error.__cause__ or error]
-    if any(map(is_out_of_memory, errors)):
+    if any(isinstance(each, RuntimeError) and is_out_of_memory(each) for each in errors) and _has_accelerator():
         return Reason.of("device_out_of_memory", kind=kind, why=summarize(summary))
     if any(map(is_hardware_fault, errors)):
         return Reason.of("device_error", kind=kind, why=summarize(summary))
