@@ -3,8 +3,10 @@
 docs/decisions/numbers.md lists the choices. choice_runs.py reverses those of one rank. Real ranks cover the layouts.
 """
 
+import errno
 import json
 from contextlib import closing
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -22,6 +24,7 @@ from tests.numerics.runs import train
 from tests.sampling import draw_seeds, session_seed
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
+from workers.compute.device.trials import run_trial
 from workers.compute.operators.kernels.products import Linear
 from workers.kernels.bindings import CHAIN, Kernels
 from workers.kernels.library import load_library
@@ -111,8 +114,28 @@ def test_a_block_that_runs_as_python_does_so_for_shapes_that_a_rank_first_sees_w
     assert len({run.result.weights_sha256 for run in runs}) == 1
 
 
+def test_a_suspect_block_keeps_its_graph_for_the_calls_that_it_computes_correctly(tmp_path):
+    """Of two ranks, one first sees the shorter shape with padding, and the other without."""
+    params = {"lengths": [7, 5] * 8 + [6, 6, 6, 4, 6, 4, 6, 6], "graph_scale": 1.00001}
+    one, two, eager = (
+        train(PADDED, ranks, tmp_path / f"{mode}{ranks}", params=params, execution=mode).result.weights_sha256
+        for ranks, mode in ((1, "blocks"), (2, "blocks"), (1, "eager"))
+    )
+    assert one == two != eager
+
+
+@pytest.mark.parametrize("error", [MemoryError(), OSError(errno.ENOMEM, ""), RuntimeError("std::bad_alloc")])
+def test_a_trial_that_runs_out_of_host_memory_makes_no_choice(error):
+    assert run_trial(Mock(side_effect=RuntimeError("index out of range"))) is None
+    with pytest.raises(type(error)):
+        run_trial(Mock(side_effect=error))
+
+
 def test_a_job_is_warned_if_only_a_later_shape_shows_that_a_block_compiles_wrongly(tmp_path):
-    run = train(PADDED, 1, tmp_path, params={"lengths": [7, 7] * 8 + [6, 4, 5, 3] * 2})
+    """From then on, its calls are also correct for the shape that startup has compiled."""
+    params = {"lengths": [7, 7] * 8 + [6, 4, 5, 3] + [7, 4] * 2}
+    run, eager = (train(PADDED, 1, tmp_path / mode, params=params, execution=mode) for mode in ("blocks", "eager"))
+    assert run.result.weights_sha256 == eager.result.weights_sha256
     [note] = (each for each in run.records if each.kind == "note")
     assert has_code(note.name, "blocks_partly_compiled")
 

@@ -1,25 +1,30 @@
-"""A block that MindSpore compiles wrongly only for micro-batches with padding. `params.lengths` has the samples'."""
+"""A block that MindSpore compiles wrongly only for micro-batches with padding. `params.lengths` has the samples'.
+
+`params.graph_scale` multiplies the results of its graph only, in place of a difference in rounding.
+"""
 
 import numpy as np
 from mindspore import nn, ops
 
 
 class Masking(nn.Cell):
-    def __init__(self):
+    def __init__(self, graph_scale):
         super().__init__()
+        self.graph_scale = graph_scale
         self.dense = nn.Dense(4, 4)
 
     def construct(self, x, is_padding):
         y = other = self.dense(x)
+        scale = 1.0 if ops.isconstant(y) else self.graph_scale  # always true in Python
         if is_padding.sum() > 0:
             y[:, -1] = 0
-        return ops.tanh(y) + other
+        return (ops.tanh(y) + other) * scale
 
 
 class Network(nn.Cell):
-    def __init__(self):
+    def __init__(self, graph_scale):
         super().__init__()
-        self.layer = Masking()
+        self.layer = Masking(graph_scale)
 
     def construct(self, x, is_padding):
         return self.layer(x, is_padding).mean(1)
@@ -34,7 +39,7 @@ def collate(samples):
 def build(ctx):
     rng = np.random.default_rng(0)
     return ctx.Program(
-        network=Network(),
+        network=Network(ctx.params.get("graph_scale", 1.0)),
         loss=nn.MSELoss(),
         optimizer=lambda parameters: nn.Adam(parameters, 0.01),
         dataset=[rng.standard_normal((length, 4), np.float32) for length in ctx.params["lengths"]],

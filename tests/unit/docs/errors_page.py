@@ -216,6 +216,7 @@ NESTED = {
     "hangs.how": "hangs_stopped hangs_silent",
     "hangs_in.how": "hangs_idle hangs_busy",
     "heard_note_python.reason": "python_(state|statistics|differs|argument|random|alias|call|hooks|compiler|bprop)",
+    "blocks_partly_compiled.reason": "python_(alias|argument|differs)",
     "heard_optimizer_layout.why": (
         "heard_optimizer_(coupled|whole_tensor|positional|untraceable) optimizer_reads_values"
     ),

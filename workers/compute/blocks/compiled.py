@@ -58,6 +58,7 @@ class CompiledBlock:
         is_loss: bool = False,
     ) -> None:
         self._is_loss = is_loss
+        self.records = autograd.is_recording()
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
@@ -112,6 +113,11 @@ class CompiledBlock:
         if autograd.is_recording():
             tape.record(tensors, outputs, pairs, lambda: self._bound(sources))
         return outputs, self._output_tree
+
+    def sample_outputs(self, block: Block, inputs: Sequence[Variable]) -> list[Array]:
+        """Run the forward pass with the weights of `block`, outside any tape, and return samples of its outputs."""
+        with self._bound(self.select_parameters(block)):
+            return sample_outputs(self._graph(*(item.make_leaf() for item in inputs), self._marker))
 
     @contextmanager
     def _bound(self, sources: Sequence[Parameter]) -> Iterator[None]:

@@ -95,8 +95,8 @@ class BlockProgram:
         """Trace the first micro-batch."""
         assert self._initial is not None
         batch = MicroBatch((self.blocks.seed, 0, 0), len(arrays[0]), arrays)
-        self.traced = trace_network(self.blocks, batch, generate_weights(self.blocks, self._initial.fill))
-        self.blocks.extend_fallbacks()
+        with self.blocks.starting():
+            self.traced = trace_network(self.blocks, batch, generate_weights(self.blocks, self._initial.fill))
         self._add_dependencies(batch, self.traced.examples)
 
     def measure_loss(self, arrays: Sequence[Array], nudge: float, *, is_training: bool, key: int = 0) -> Returned:
@@ -127,8 +127,8 @@ class BlockProgram:
     def warm_up(self, arrays: Sequence[Array], *, is_training: bool) -> list[float]:
         """Compile for a batch, and return its loss and weight or its sums."""
         batch = MicroBatch((self.blocks.seed, 0 if is_training else -1, 0), len(arrays[0]), arrays)
-        tracing = run_trace(self.blocks, batch, self.traced.weights)
-        self.blocks.extend_fallbacks()
+        with self.blocks.starting():
+            tracing = run_trace(self.blocks, batch, self.traced.weights)
         self._add_dependencies(batch, tracing.examples)
         calls = ((record.block, [name for name, _ in record.uses]) for record in tracing.tape.records)
         trace = mark_outer(self.traced.trace, tracing.outer_uses)

@@ -7,7 +7,7 @@ although each tries a new input shape on its own micro-batch. See `may_depend_on
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
@@ -71,7 +71,7 @@ def try_as_python(
     given = [make_input(item.array.copy()) for item in inputs]
     arguments = unflatten(tree, given)
     args, kwargs = arguments
-    copying = autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
+    copying = copying_parameters(written)
     with copying, _noting_assignments(trial, given), noting_repeats(trial.repeated), autograd.without_gradients():
         try:
             trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
@@ -89,6 +89,11 @@ def try_as_python(
     elif overriding := [cell for cell in block.cells[1:] if is_user_module(type(cell).__call__.__module__)]:
         trial.reason = Reason.of("python_call", name=type(overriding[0]).__name__)
     return trial
+
+
+def copying_parameters(written: Sequence[Parameter]) -> AbstractContextManager[None]:
+    """Return a context in which these parameters are copies."""
+    return autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
 
 
 def sample_outputs(tensors: Iterable[Tensor]) -> list[Array]:

@@ -25,6 +25,7 @@ from workers.compute.blocks.differentiation import calling_custom_gradients, mak
 from workers.compute.blocks.fallback import (
     PythonRun,
     compare_outputs,
+    copying_parameters,
     describe_compile_error,
     find_written_state,
     is_unchanged,
@@ -68,7 +69,7 @@ MAX_WATCHED_SIZE = 1 << 14
 """Frozen parameters up to this many elements are compared around every pass, to find undeclared buffers."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BlockNetwork:
     """State shared by the forward passes of all layouts within a process."""
 
@@ -84,8 +85,12 @@ class BlockNetwork:
     """False in eager mode."""
     graphs: dict[tuple[Hashable, ...], CompiledBlock | Reason] = field(default_factory=dict)
     """For each result of `describe_call`, its graph or the reason why it runs as Python."""
-    python_kinds: dict[Hashable, Reason] = field(default_factory=dict)
-    """By a block's kind and the structure of its arguments, why it is not compiled for any further shape."""
+    suspects: set[Hashable] = field(default_factory=set)
+    """The kinds of blocks, with the structure of their arguments, whose every call is compared with Python."""
+    startup_keys: set[Hashable] = field(default_factory=set)
+    """The keys of `graphs` for which all ranks have had the same first inputs."""
+    is_starting: bool = False
+    """Whether the present batch is one that every rank traces."""
     warnings: list[Reason] = field(default_factory=list)
     """Messages that the training loop has yet to send."""
     fallbacks: dict[str, Reason] = field(default_factory=dict)
@@ -94,11 +99,15 @@ class BlockNetwork:
     """The classes of the cells with `bprop` that a block may call more than once."""
     upcast_buffers: UpcastBuffers = field(default_factory=UpcastBuffers)
 
-    def extend_fallbacks(self) -> None:
-        """Apply the trials' findings to all further shapes. Call it only after a batch that every rank traces."""
-        for key, graph in self.graphs.items():
-            if isinstance(graph, Reason) and may_depend_on_values(graph):
-                self.python_kinds.setdefault(key[:2], graph)
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Enclose a batch that every rank traces, so that its findings can apply to all calls of their shapes."""
+        self.is_starting = True
+        try:
+            yield
+        finally:
+            self.is_starting = False
+        self.startup_keys.update(self.graphs)
 
 
 class ForwardPass:
@@ -376,28 +385,56 @@ class ForwardPass:
         if varying := [change for change in changes if not change.is_discrete]:  # a graph would freeze them
             return Reason.of("python_state", name=join_names(varying[:1]))
         key = (*self.describe_call(block, inputs, tree, changes), records, self._is_loss(block))
-        if key not in self.blocks.graphs:
-            if reason := self.blocks.python_kinds.get(key[:2]):
-                return reason
-            self.batch.report(Activity.COMPILE)
-            self._write_keys()  # the trial and the first runs copy them
-            trial = self._run_trial(block, inputs, tree)
-            graph = trial.reason or self._compile_separated(block, inputs, tree, records, trial)
-            if isinstance(graph, CompiledBlock):
-                graph.assigned = trial.assigned
-                graph = compare_outputs(trial, graph.first_outputs) or graph
-            if isinstance(graph, Reason):
-                self._warn_of_earlier_graphs(block, key[:2], graph)
-            self.blocks.graphs[key] = graph
-            self.batch.report(Activity.COMPUTE)
-        return self.blocks.graphs[key]
+        graph = self.blocks.graphs.get(key)
+        if graph is None:
+            return self._create_graph(block, inputs, tree, key, records)
+        if isinstance(graph, CompiledBlock) and key[:2] in self.blocks.suspects:
+            return self._check_call(block, inputs, tree, key, graph) or graph
+        return graph
 
-    def _warn_of_earlier_graphs(self, block: Block, kind: Hashable, reason: Reason) -> None:
-        """Warn, once for each block, if a trial has found what the trials of other shapes may have missed."""
-        graphs = (graph for key, graph in self.blocks.graphs.items() if key[:2] == kind)
-        is_compiled = any(isinstance(graph, CompiledBlock) for graph in graphs)
-        if is_compiled and may_depend_on_values(reason) and block.path not in self.blocks.fallbacks:
+    def _create_graph(
+        self, block: Block, inputs: Sequence[Variable], tree: Tree, key: tuple[Hashable, ...], records: bool
+    ) -> CompiledBlock | Reason:
+        """Try a block and compile it. After startup, a reason that may depend on values applies to this call only."""
+        blocks = self.blocks
+        self.batch.report(Activity.COMPILE)
+        self._write_keys()  # the trial and the first runs copy them
+        trial = self._run_trial(block, inputs, tree)
+        graph = trial.reason or self._compile_separated(block, inputs, tree, records, trial)
+        if isinstance(graph, CompiledBlock):
+            graph.assigned = trial.assigned
+            blocks.graphs[key] = graph
+            graph = compare_outputs(trial, graph.first_outputs) or graph
+        if isinstance(graph, Reason):
+            if may_depend_on_values(graph):
+                self._suspect_kind(block, key, graph)
+            if blocks.is_starting or not may_depend_on_values(graph):
+                blocks.graphs[key] = graph
+        self.batch.report(Activity.COMPUTE)
+        return graph
+
+    def _suspect_kind(self, block: Block, key: tuple[Hashable, ...], reason: Reason) -> None:
+        """Check all further calls of a block's kind, and warn once if graphs of other shapes have run unchecked."""
+        others = (graph for other, graph in self.blocks.graphs.items() if other != key and other[:2] == key[:2])
+        if key[:2] not in self.blocks.suspects and any(isinstance(graph, CompiledBlock) for graph in others):
             self.blocks.warnings.append(Reason.of("blocks_partly_compiled", block=block.path, reason=reason))
+        self.blocks.suspects.add(key[:2])
+
+    def _check_call(
+        self, block: Block, inputs: Sequence[Variable], tree: Tree, key: tuple[Hashable, ...], graph: CompiledBlock
+    ) -> Reason:
+        """Return the reason if this call must run as Python. It does not depend on a rank's earlier micro-batches."""
+        self._write_keys()
+        trial = self._run_trial(block, inputs, tree)
+        # A reason may be harmless. For a shape that all ranks have compiled, only other results justify a new hash.
+        if trial.reason and key not in self.blocks.startup_keys:
+            return trial.reason
+        with copying_parameters(self._list_written()), autograd.recording(graph.records):
+            return compare_outputs(trial, graph.sample_outputs(block, inputs))
+
+    def _list_written(self) -> list[Parameter]:
+        store = self.blocks.store
+        return [store.parameters[name] for name in (*self.blocks.buffers, *self.blocks.keys) if name in store.arrays]
 
     def _is_loss(self, block: Block) -> bool:
         """Return whether this call of a block gives the value that is read as the loss."""
@@ -406,8 +443,7 @@ class ForwardPass:
     def _run_trial(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> PythonRun:
         if isinstance(block.function, TablePartition):  # Muster's own code, and the most expensive block of an LLM
             return PythonRun()
-        store = self.blocks.store
-        written = [store.parameters[name] for name in (*self.blocks.buffers, *self.blocks.keys) if name in store.arrays]
+        written = self._list_written()
         with self._interpreting(), autograd.replacing_recompute(lambda _: None):
             trial, draws = find_draws(partial(try_as_python, block, self._get_function(block), inputs, tree, written))
         return PythonRun(trial.reason or Reason.of("python_random")) if draws else trial
