@@ -31,6 +31,7 @@ from service.install.copies import require_independent
 from service.install.home import free_port, prepare
 from service.install.launch_progress import load_progress
 from service.install.local_folder import creating_local_folder
+from service.install.reconciliation import catch_up
 from service.install.restore import Section, reconcile
 from service.settings import Settings, in_url, service_mark
 from service.store.archive import MAIN
@@ -226,15 +227,21 @@ def load_lines(settings: Settings, job: str, after: int) -> Rows:
         return Queries(engine, bulk).lines(job, Wanted(after=after), rank=0, generation=None)
 
 
-def mark_queued(settings: Settings, job: str) -> None:
-    """Say that a job waits for the next allocation. Its controller has only seen the nodes shut down."""
+def record_checkpoints(settings: Settings) -> None:
+    """Record the checkpoints that were saved after the controller had stopped, as the next allocation would."""
     with disposing(open_engine(settings.database_url)) as engine:
-        ReferenceStore(engine).set_wait_reason(job, Reason.of("launch_queued", folder=str(settings.home)))
+        catch_up(ReferenceStore(engine), open_home_storage(settings.home), utc_now())
+
+
+def set_wait_reason(settings: Settings, job: str, why: Reason) -> None:
+    """Say what a job waits for between allocations. Its controller has only seen the nodes shut down."""
+    with disposing(open_engine(settings.database_url)) as engine:
+        ReferenceStore(engine).set_wait_reason(job, why)
 
 
 def set_paused(settings: Settings, jobs: Sequence[str], *, is_paused: bool) -> None:
-    """Pause or resume jobs, with or without the service."""
+    """Pause or resume jobs, with or without the service. No user has requested it, so it adds no event."""
     with disposing(open_engine(settings.database_url)) as engine:
         for job in jobs:
             with suppress(Conflict):  # a job that is ending needs no nodes
-                RequestStore(engine).pause(job, is_paused, utc_now())
+                RequestStore(engine).pause(job, is_paused, utc_now(), adds_event=False)

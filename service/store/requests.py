@@ -90,7 +90,7 @@ class RequestStore(Repository):
             update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
-    def pause(self, job: str, is_paused: bool, now: datetime) -> None:
+    def pause(self, job: str, is_paused: bool, now: datetime, *, adds_event: bool = True) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
             row = _lock_open_job(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
@@ -98,8 +98,9 @@ class RequestStore(Repository):
                 raise Conflict(Reason.of("sweep_controls_job", job=job, name=sweep))
             if row.desired_paused != is_paused:
                 update_desired_state(connection, job, desired_paused=is_paused)
-                text = Reason.of("asks_pause" if is_paused else "asks_resume")
-                add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
+                if adds_event:
+                    text = Reason.of("asks_pause" if is_paused else "asks_resume")
+                    add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
 
     def save(self, job: str, now: datetime, drill: int | None = None) -> None:
         """Request a checkpoint of the current step or a later one.

@@ -63,6 +63,10 @@ class Head:
     last_reason: str = ""
     obstacle: Reason = NOTHING
     """The job's current wait, if another allocation would not end it."""
+    lacks_nodes: bool = False
+    """Whether the jobs have started before all nodes had joined."""
+    is_first_job: bool = True
+    """Whether the head has followed this job from the start of the allocation."""
 
 
 def run_head(node: Node, words: Sequence[str]) -> int:
@@ -95,13 +99,16 @@ def _run_job(node: Node, words: Sequence[str], news: Announcement) -> tuple[int,
     for section in warnings:
         err.print(sanitize("\n  ".join([section.heading, *(item.render() for item in section.listings)])))
     jobs = launch_home.load_jobs(settings)
-    job = _choose_job(records, jobs, words)
+    progress = load_progress(home)
+    # Progress is counted for one job, so consecutive allocations follow the same one.
+    runnable = sorted((each.id for each in _list_runnable(settings)), key=lambda each: each != progress.job)
+    job = _choose_job(records, jobs, words, next(iter(runnable), ""))
     if job is not None and job.phase.is_terminal:
         return _describe_end(job, launch_home.load_state(settings, job.id).continuation, home)
     if job is not None and (why := _explain_refusal(launch_home.load_state(settings, job.id), home)):
         return REFUSED, why
     wanted = _build_record(records, job, words, home)
-    head = Head(node, settings, None if job is None else job.id, load_progress(home))
+    head = Head(node, settings, None if job is None else job.id, progress)
     _begin_allocation(head, wanted)
     news.ray_address = settings.ray_address
     with node.supervising(settings, *ONE_MACHINE), Client(settings.url, read_token(home, "operator")) as client:
@@ -123,11 +130,13 @@ def _explain_refusal(state: launch_home.JobState, home: Path) -> Reason:
     return Reason.of("launch_job_paused", job=job.id, folder=str(home)) if job.desired_paused else NOTHING
 
 
-def _choose_job(records: Sequence[Record], jobs: dict[str, JobFiles], words: Sequence[str]) -> JobFiles | None:
+def _choose_job(
+    records: Sequence[Record], jobs: dict[str, JobFiles], words: Sequence[str], preferred: str = ""
+) -> JobFiles | None:
     """Return the job to continue, or None to submit the command. Raises ValueError if the command has changed."""
     # SIGKILL may have come between a record and the first copy of its job.
     record = next((each for each in reversed(records) if each.job in jobs), None)
-    job = next(iter(_list_unfinished(jobs)), None if record is None else jobs[record.job])
+    job = jobs.get(preferred) or next(iter(_list_unfinished(jobs)), None if record is None else jobs[record.job])
     if job is None:
         if not words:
             raise ValueError(Reason.of("launch_command_missing"))
@@ -150,6 +159,28 @@ def _list_unfinished(jobs: dict[str, JobFiles]) -> list[JobFiles]:
     return [job for job in reversed(jobs.values()) if not job.phase.is_terminal]
 
 
+def _list_runnable(settings: Settings) -> list[JobFiles]:
+    """Return the unfinished jobs that are not paused, oldest first."""
+    unfinished = _list_unfinished(launch_home.load_jobs(settings))
+    return [job for job in unfinished if not launch_home.load_state(settings, job.id).job.desired_paused]
+
+
+def _switch_job(head: Head, *, follows_training: bool) -> bool:
+    """Follow another job if this one has ended or is paused. Return whether there is one.
+
+    With `follows_training`, a job that holds the nodes also replaces one that waits.
+    """
+    runnable = _list_runnable(head.settings)
+    others = [job for job in runnable if job.id != head.job]
+    if len(others) < len(runnable):
+        others = [job for job in others if follows_training and job.phase is not Phase.WAITING]
+    if not others:
+        return False
+    head.job, head.is_first_job, head.obstacle, head.last_reason = others[0].id, False, NOTHING, ""
+    _observe_progress(head)
+    return True
+
+
 def _build_record(records: Sequence[Record], job: JobFiles | None, words: Sequence[str], home: Path) -> Record | None:
     """Return the record that this allocation's job still needs, if any."""
     if job is None:
@@ -169,8 +200,7 @@ def _begin_allocation(head: Head, wanted: Record | None) -> None:
     _observe_progress(head)
     head.progress = replace(head.progress, idle_allocations=head.progress.idle_allocations + 1, is_released=False)
     save_progress(settings.home, head.progress)
-    states = [launch_home.load_state(settings, job.id) for job in _list_unfinished(launch_home.load_jobs(settings))]
-    head.held = [state.job.id for state in states if not state.job.desired_paused]
+    head.held = [job.id for job in _list_runnable(settings)]
     launch_home.set_paused(settings, head.held, is_paused=True)
 
 
@@ -204,13 +234,21 @@ def _end_allocation(head: Head) -> tuple[int, str]:
     settings = head.settings
     _release_jobs(head)
     _print_last_lines(head)
+    with suppress(OSError, StorageError):  # the next allocation tries again
+        launch_home.record_checkpoints(settings)
+    _switch_job(head, follows_training=False)
     earlier_run = head.progress.last_run
     continuation = _observe_progress(head)
-    if head.progress.last_run > earlier_run and kind_of(head.obstacle) == "launch_no_capacity":
-        head.obstacle = NOTHING  # the job has trained on these nodes, so it has lost one of them
+    has_trained = head.progress.last_run > earlier_run
+    if (has_trained or head.lacks_nodes) and kind_of(head.obstacle) == "launch_no_capacity":
+        head.obstacle = NOTHING  # the job waits for a node that was lost or never joined
     code, text = _choose_outcome(head, continuation)
     if code == UNFINISHED and head.job is not None:
-        launch_home.mark_queued(settings, head.job)
+        launch_home.set_wait_reason(settings, head.job, Reason.of("launch_queued", folder=str(settings.home)))
+    elif isinstance(text, Reason) and head.job is not None and kind_of(text) != "launch_job_paused":
+        launch_home.set_wait_reason(settings, head.job, text)
+    if kind_of(text) == "launch_no_progress" and head.last_reason:
+        text = f"{text}\nlast state: {head.last_reason}"
     # Whoever runs the command after a refusal has had a reason to.
     idle = head.progress.idle_allocations if code == UNFINISHED else 0
     try:
@@ -234,7 +272,7 @@ def _print_last_lines(head: Head) -> None:
 def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
     """Return UNFINISHED only if another allocation can be expected to get further."""
     stop = head.node.stop
-    is_time_limit = stop.is_due and not stop.is_signalled
+    is_time_limit = stop.is_due and not stop.is_signalled and head.is_first_job
     why = explain_futility(head.progress.idle_allocations, continuation, is_time_limit=is_time_limit)
     if head.job is None:
         if not stop.is_due:
@@ -249,10 +287,12 @@ def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
         return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(head.settings.home))
     if head.obstacle:
         return REFUSED, head.obstacle
+    start = continuation.describe()
+    if continuation.remedy:
+        start = Reason.all([start, Reason.of("launch_needs_new_home")])
     if not why:
-        return UNFINISHED, f"job {job.label} needs another allocation; {continuation.describe()}"
-    text = Reason.of("launch_no_progress", job=job.id, why=why, continuation=continuation.describe())
-    return REFUSED, f"{text}\nlast state: {head.last_reason}" if head.last_reason else text
+        return UNFINISHED, f"job {job.label} needs another allocation; {start}"
+    return REFUSED, Reason.of("launch_no_progress", job=job.id, why=why, continuation=start)
 
 
 def _has_ended_without_progress(job: JobFiles) -> bool:
@@ -286,6 +326,7 @@ def _wait_for_nodes(head: Head, client: Client) -> bool:
         is_late = time.monotonic() > deadline
         if count >= node.allocation.nodes or (count and is_late):
             out.print(f"{count} of {node.allocation.nodes} nodes have joined")
+            head.lacks_nodes = count < node.allocation.nodes
             return True
         if is_late:
             raise NotReachable(f"not ready after {JOIN_SECONDS:g} s\nlogs: {node.log.parent}")
@@ -316,16 +357,14 @@ def _start_jobs(head: Head, client: Client, wanted: Record | None) -> None:
         head.feed = feed if spec.get("script") else None
         if (most := spec["ranks"].get("max") or spec["ranks"]["initial"]) < head.node.allocation.nodes:
             err.print(f"warning: the job has at most {most} rank(s), so some nodes stay idle; see --ranks or ranks.max")
-        has_ended = _follow_job(head, client, job, feed)
-        others = _list_unfinished(launch_home.load_jobs(settings))
-        if not (has_ended and others):
+        _follow_job(head, client, job, feed)
+        if head.node.stop.is_due or not _switch_job(head, follows_training=True):
             return
-        head.job = others[0].id
         is_new = False
 
 
-def _follow_job(head: Head, client: Client, job: str, feed: JobFeed) -> bool:
-    """Print the job's progress until it ends, has waited too long, or must stop. Return whether it has ended."""
+def _follow_job(head: Head, client: Client, job: str, feed: JobFeed) -> None:
+    """Print the job's progress until it ends, has waited too long, or must stop."""
     node = head.node
     copier = DatabaseCopier(head.settings)
     active_at = time.monotonic()
@@ -346,15 +385,14 @@ def _follow_job(head: Head, client: Client, job: str, feed: JobFeed) -> bool:
             head.last_reason = sanitize(status["reason"])
             if status["phase"] in TERMINAL_PHASES:
                 out.print(end_text(status))
-                return True
+                return
             patience = _note_obstacle(head, status, waited=responded_at - active_at)
             if patience is None:
                 active_at = responded_at
             elif responded_at - active_at > patience:
-                return False
+                return
         time.sleep(POLL_SECONDS)
     out.print(f"{node.stop.cause}; saving a checkpoint")
-    return False
 
 
 def _note_obstacle(head: Head, status: Job, waited: float) -> float | None:

@@ -24,6 +24,7 @@ from service.install.allocation import Allocation
 from service.install.launch_progress import Progress, explain_futility, load_progress, update_progress
 from service.install.local_folder import creating_local_folder
 from service.settings import Settings
+from service.store import tables
 from service.store.engine import disposing, open_engine, writing
 from service.store.logs import put_lines
 from service.store.queries import Queries
@@ -178,7 +179,7 @@ def follow_until_it_gives_up(run, head):
     run.advance(3)
     client = Mock(job=lambda job: Queries(run.engine, run.engine).job(job), rows=lambda *_: [])
     with patch.multiple(launch_head, USER_SECONDS=0, POLL_SECONDS=0.01):
-        assert not launch_head._follow_job(head, client, head.job, Mock(news=lambda _: ()))
+        launch_head._follow_job(head, client, head.job, Mock(news=lambda _: ()))
 
 
 def list_checkpoints(home, job="mine"):
@@ -199,8 +200,10 @@ def test_a_chain_names_its_step_and_ends_after_three_idle_allocations(home):
     step = str(list_checkpoints(home)[-1].step)
     assert (code, has_code(text, "continues_from_checkpoint", step=step)) == (75, True), text
     assert json.loads(CliRunner().invoke(app, ["jobs", "--json"]).stdout)[0]["reason_parts"]["kind"] == "launch_queued"
-    assert [allocate(home, idle)[0] for _ in range(4)] == [75, 75, 3, 75]
-    assert allocate(home, train)[0] == 75
+    assert [allocate(home, idle)[0] for _ in range(3)] == [75, 75, 3]
+    assert read_jobs()["mine"]["reason_parts"]["kind"] == "launch_no_progress"
+    assert [allocate(home, act)[0] for act in (idle, train)] == [75, 75]
+    assert "requested" not in muster("events", "mine")[1]
     generations = [entry.generation for entry in list_checkpoints(home)]
     assert generations[-1] - generations[0] < launch_home.FENCED_GENERATIONS, "an orderly end needs no fence"
 
@@ -321,3 +324,91 @@ def test_a_head_that_has_lost_its_home_kills_its_service(home):
         with pytest.raises(StorageMismatch):
             launch_head._require_own_home(launch_head.Head(node, settings, "mine", Progress()))
         assert supervisor.poll() == -9
+
+
+def read_jobs():
+    return {job["id"]: job for job in json.loads(CliRunner().invoke(app, ["jobs", "--json"]).stdout)}
+
+
+def clone_job():
+    assert muster("clone", "mine")[0] == 0
+    [clone] = read_jobs().keys() - {"mine"}
+    return clone
+
+
+@pytest.mark.slow
+def test_a_paused_job_does_not_keep_a_later_one_from_its_allocation(home):
+    assert muster("pause", "mine")[0] == 0
+    clone = clone_job()
+    code, text = allocate(home, train)
+    assert (code, f"job {clone} " in text, bool(list_checkpoints(home, clone))) == (75, True, True), text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("request_name", ["cancel", "pause"])
+def test_a_job_that_ends_or_pauses_with_the_allocation_leaves_the_next_one_to_another(home, request_name):
+    def end_first_job(run, head):
+        train(run, head)
+        requests = RequestStore(run.engine)
+        requests.cancel("mine", run.now) if request_name == "cancel" else requests.pause("mine", True, run.now)
+        run.advance(10)
+        run.check = lambda: run.phases.update(mine=Queries(run.engine, run.engine).load(clone).phase)
+
+    clone = clone_job()
+    code, text = allocate(home, end_first_job)
+    assert (code, f"job {clone} " in text) == (75, True), text
+
+
+@pytest.mark.slow
+def test_a_job_that_waits_for_another_one_does_not_end_the_allocation(home):
+    def follow_each(run, head):
+        train(run, head)
+        head.job = clone
+        client = Mock(job=lambda _: {"spec": {"ranks": {"initial": 1}}})
+        with patch.multiple(launch_head, _follow_job=give_up, JobFeed=Mock()):
+            launch_head._start_jobs(head, client, None)
+
+    def give_up(head, _, job, __):
+        followed.append(job)
+        head.node.stop.is_signalled = job == "mine"
+
+    followed = []
+    clone = clone_job()
+    assert (allocate(home, follow_each)[0], followed) == (75, [clone, "mine"])
+
+
+@pytest.mark.slow
+def test_a_node_that_has_not_joined_does_not_end_the_chain_at_once(home):
+    def wait_without_a_node(_, head):
+        nodes = [{"is_alive": True, "seen": "9999-01-01T00:00:00+00:00"}]
+        head.node.allocation = Allocation(nodes=2)
+        with patch.object(launch_head, "JOIN_SECONDS", -1), patch.object(Node, "check_supervisor"):
+            assert wait_for_nodes(head, Mock(nodes=lambda: nodes))
+        head.node.allocation = Allocation()
+        status = {"id": "mine", "phase": "WAITING", "desired_paused": False, "reason": "needs 2 nodes"}
+        launch_head._note_obstacle(head, status | {"reason_parts": {"kind": "needs"}}, waited=301)
+
+    wait_for_nodes = launch_head._wait_for_nodes
+    assert [allocate(home, wait_without_a_node)[0] for _ in range(3)] == [75, 75, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_first_job", "code"), [(True, 3), (False, 75)])
+def test_a_rerun_is_given_up_only_after_a_whole_allocation(home, is_first_job, code):
+    continuation = replace(rerun(251, False), remedy=Reason.of("remedy_force_resume"))
+    with launch_home.loading_home(home) as settings:
+        node = Node(settings, Allocation(), home, StopRequest(0))
+        head = launch_head.Head(node, settings, "mine", Progress(), is_first_job=is_first_job)
+        found, text = launch_head._choose_outcome(head, continuation)
+    assert (found, has_code(text, "launch_needs_new_home")) == (code, True), text
+
+
+@pytest.mark.slow
+def test_the_last_message_counts_a_checkpoint_that_the_controller_has_not_recorded(home):
+    def forget_checkpoints(head):
+        with disposing(open_engine(head.settings.database_url)) as engine, writing(engine) as connection:
+            connection.execute(tables.checkpoints.delete())
+
+    with patch.object(launch_head, "_print_last_lines", forget_checkpoints):
+        text = allocate(home, train)[1]
+    assert has_code(text, "continues_from_checkpoint", step=str(list_checkpoints(home)[-1].step)), text
