@@ -8,8 +8,10 @@ import contextlib
 import filecmp
 import os
 import shutil
+import signal
 import stat
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -29,6 +31,8 @@ FILES_PER_SAVE = 16
 """A release visits every guarded file, so a script that writes many small files pays for only this many per save."""
 COMMAND_EVENTS = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen"})
 """Another program may delete any file."""
+SUCCESSOR_CHECK_SECONDS = 2.0
+"""Far less than the silence after which a run is replaced, so a run that wakes checks before its first write."""
 EVENTS = COMMAND_EVENTS | {"open", "os.remove", "os.rename", "os.truncate"}
 
 
@@ -58,6 +62,8 @@ class CheckpointKeeper:
         self._progress = progress
         self._warn = warn
         self._journal = SaveJournal(files.store, run.generation, run.rank)
+        self._latest_generation = max(run.generation, self._journal.find_latest_generation())
+        self._checked_at = time.monotonic()
         self._lock = threading.RLock()
         self._thread = threading.local()
         os.register_at_fork(after_in_child=self._replace_lock)
@@ -131,6 +137,7 @@ class CheckpointKeeper:
         is_script = not self._files.is_suspended  # a rollback's deletions are guarded too, but it saves nothing
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
         with self._working(), contextlib.suppress(OSError, ValueError):
+            self._exit_if_replaced()
             if event in COMMAND_EVENTS:
                 self._link_all()
             elif event == "os.remove":
@@ -142,6 +149,15 @@ class CheckpointKeeper:
                 self._keep(path, needs_copy=True)
                 if is_script:
                     self._record_save(path)
+
+    def _exit_if_replaced(self) -> None:
+        """Kill a process that was suspended while a later run trained, before it overwrites that run's files."""
+        now = time.monotonic()
+        if now - self._checked_at < SUCCESSOR_CHECK_SECONDS:
+            return
+        if self._journal.find_latest_generation() > self._latest_generation:
+            signal.raise_signal(signal.SIGKILL)  # the script could catch an exception, and save in its handler
+        self._checked_at = now
 
     @contextlib.contextmanager
     def _working(self) -> Iterator[None]:
@@ -176,12 +192,23 @@ class CheckpointKeeper:
     def _record_save(self, path: str) -> None:
         if not path.endswith(CHECKPOINT_SUFFIXES):
             return
-        step = self._count_steps(is_in_step=self._progress.has_hooks)
-        if not step:  # without steps, only the next save shows that the previous one is complete
+        save = self._describe_save(self._name(path))
+        if not save.step:  # without steps, only the next save shows that the previous one is complete
             self._release(self._journal.read_new())
+        self._last_save = save
+        self._journal.append(save)
+
+    def _describe_save(self, name: str) -> SavedFile:
+        """Return the entry of a save at the run's current position."""
+        step = self._count_steps(is_in_step=self._progress.has_hooks)
         before = [each.ordinal for each in (self._last_save, self.loaded) if each is not None and each.step == step]
-        self._last_save = replace(self._run, name=self._name(path), step=step, ordinal=max(before, default=0) + 1)
-        self._journal.append(self._last_save)
+        return replace(self._run, name=name, step=step, ordinal=max(before, default=0) + 1)
+
+    def _warn_if_ahead(self, save: SavedFile, why: Reason) -> None:
+        """Warn of a file, unless the run has loaded it to train on, or has passed it and only not yet released it."""
+        is_loaded = self.loaded is not None and self._progress.has_hooks and save.is_passed_by(self.loaded)
+        if not (is_loaded or save.is_passed_by(self._describe_save(save.name))):
+            self._warn(why)
 
     def _count_steps(self, *, is_in_step: bool = False) -> int:
         """Return the steps that the current weights have had, including those of a checkpoint that the script read.
@@ -214,10 +241,10 @@ class CheckpointKeeper:
             _preserve(Path(path), kept, needs_copy=needs_copy)
         except OSError as error:
             if not kept.exists() or needs_copy:  # another rank may have been faster
-                self._warn(Reason.of("own_checkpoint_not_kept", path=save.name, why=error))
+                self._warn_if_ahead(save, Reason.of("own_checkpoint_not_kept", path=save.name, why=error))
             return
         if path.endswith(CHECKPOINT_SUFFIXES):
-            self._warn(Reason.of("own_checkpoint_kept", path=save.name, kept=self._name(str(kept))))
+            self._warn_if_ahead(save, Reason.of("own_checkpoint_kept", path=save.name, kept=self._name(str(kept))))
 
     def _link_all(self) -> None:
         for path, (save, stamp) in self._guarded.items():
@@ -287,7 +314,7 @@ class CheckpointKeeper:
             is_lost = read_stamp(str(self._locate_kept(save))) != stamp
             if is_lost and save.rank == self._run.rank and path.endswith(CHECKPOINT_SUFFIXES):
                 why = Reason.of("own_checkpoint_changed_natively")
-                self._warn(Reason.of("own_checkpoint_not_kept", path=save.name, why=why))
+                self._warn_if_ahead(save, Reason.of("own_checkpoint_not_kept", path=save.name, why=why))
 
 
 def _select_trained(saves: Sequence[SavedFile]) -> list[SavedFile]:

@@ -50,6 +50,10 @@ class SaveJournal:
         saves = [save for path in self._store.glob("saves-*") for save in _parse(path.read_bytes())]
         return sorted(saves, key=lambda save: (save.generation, save.step, save.ordinal))
 
+    def find_latest_generation(self) -> int:
+        """Return the latest generation that has trained or saved, or 0."""
+        return max((int(path.name.split("-")[1]) for path in self._store.glob("saves-*")), default=0)
+
     def read_new(self) -> list[SavedFile]:
         """Return this rank's saves since the last call."""
         if not self._path.exists() or self._path.stat().st_size == self._offset:

@@ -280,3 +280,25 @@ def test_a_full_disk_is_reported_and_does_not_fail_the_script(monkeypatch):
     monkeypatch.setattr(shutil, "copy2", refuse)
     rerun = Run(2).save(5, "a.ckpt")
     assert (list(map(kind_of, rerun.warnings)), read_kept()) == (["own_checkpoint_not_kept"], {})
+
+
+@pytest.mark.parametrize(("has_hooks", "step"), [(True, 10), (False, 40)])
+def test_a_newer_save_over_the_loaded_checkpoint_gets_no_note(has_hooks, step):
+    Run(1).save(30, "last.ckpt")
+    second = Run(2)
+    second.progress.has_hooks = has_hooks
+    Path("last.ckpt").read_text()
+    assert second.save(step, "last.ckpt").warnings == []
+
+
+def test_a_run_that_wakes_after_its_successor_has_trained_is_killed_before_it_writes(monkeypatch):
+    monkeypatch.setattr("workers.snapshot.keeping.SUCCESSOR_CHECK_SECONDS", 0)
+    monkeypatch.setattr("signal.raise_signal", Mock(side_effect=SystemExit))
+    Run(9).save(1)  # a later generation that was there at the start is no successor
+    suspended = Run(1).save(20, "last.ckpt")
+    Run(1002).save(45, "last.ckpt")
+    OBSERVERS[:] = [suspended.keeper.observe_event]
+    with pytest.raises(SystemExit):
+        suspended.save(22, "last.ckpt")
+    OBSERVERS.clear()
+    assert Path("last.ckpt").read_text() == "45"
