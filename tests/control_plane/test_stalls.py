@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from service.control.state.observation import Starting
 from service.store.queries import Queries
 from service.store.requests import RequestStore
 from tests.builders import spec
@@ -153,6 +154,46 @@ def test_idle_ranks_delay_a_shutdown_only_for_the_stop_timeout(run, states, monk
     run.advance(10, seconds=5)
     assert run.controller.reconciler.has_ranks == (states == ["busy"])
     assert job.queries.generations("mine")[0]["outcome"] != "HANG"
+
+
+def restart_controller(run):
+    run.controller.close()
+    run.controller = run.begin()
+    run.controller.reconciler.restart_timeouts()
+
+
+def test_a_stall_that_ends_during_a_controller_outage_counts_until_the_steps_resume(run):
+    job = Job(run, 2)
+    job.block("idle", "idle")
+    run.now += timedelta(seconds=1000)
+    for host in job.hosts:
+        host.stuck = None
+        host.update_report(step=host.rank.step + 100, applied=host.rank.applied + 100, step_seconds=8.0)
+    restart_controller(run)
+    run.advance(3)
+    status = job.read()
+    assert not status["is_stalled"]
+    assert status["stalled_seconds"] == pytest.approx(230, abs=5)
+
+
+@pytest.mark.parametrize("cause", ["ranks", "storage"])
+def test_a_stall_outlasts_a_controller_restart(run, cause, monkeypatch):
+    job = Job(run, 2)
+    if cause == "ranks":
+        job.block("idle", "idle")
+    else:
+        job.hosts[0].update_report(trouble=OUTAGE)
+        job.hosts[0].is_blocked = True
+        run.advance(20, seconds=10)
+    events = job.queries.events("mine", 0, 1000)
+    restart_controller(run)
+    with monkeypatch.context() as patch:
+        patch.setattr(run.controller.cluster, "observe", lambda job: {1: Starting(), 2: Starting()})
+        run.advance()
+        assert job.read()["is_stalled"]
+    run.advance(3)
+    assert job.read()["is_stalled"]
+    assert job.queries.events("mine", 0, 1000) == events
 
 
 def start_next_allocation(run):

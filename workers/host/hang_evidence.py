@@ -23,11 +23,14 @@ from workers.common.wire.reports import IN_STEPS, RankReport, Stuck
 from workers.host.hang_rules import (
     BLAMELESS_ACTIVITIES,
     EARLY_ACTIVITIES,
+    BusyWait,
     ProcessCounters,
     ProcessSample,
     SampleHistory,
     add_sample,
+    check_busy_wait,
     detect_hang,
+    update_busy_wait,
 )
 from workers.host.process import RankProcess
 from workers.isolation.processes import read_private
@@ -66,6 +69,7 @@ class HangWatcher:
         self._runs_own_loop = bool(script) and not is_tokenizing(script)
         self._patience = patience
         self._history: SampleHistory | None = None
+        self._busy_wait: BusyWait | None = None
         self._step_seconds = 0.0
         self._stuck: Stuck | None = None
 
@@ -105,6 +109,9 @@ class HangWatcher:
         self._history = add_sample(self._history, self._add_signs_of_progress(sample, tree.pids))
         self._step_seconds = report.step_seconds or self._step_seconds
         found = detect_hang(self._history, self._step_seconds, self._patience)
+        if self._runs_own_loop:
+            self._busy_wait = update_busy_wait(self._busy_wait, self._history, lambda: _stack(self._process.pid))
+            found = check_busy_wait(self._busy_wait, found, self._step_seconds, self._patience)
         if _get_diagnosis(found) != _get_diagnosis(self._stuck):
             if found is not None and (found.how != "waiting" or found.is_deadlocked):
                 found = self._with_evidence(found)
@@ -165,14 +172,17 @@ def read_process_counters(pids: Sequence[int]) -> ProcessCounters:
     io_bytes = 0
     resident_bytes = 0
     waits = 0
+    main_ticks = 0
     for pid in pids:
         with contextlib.suppress(OSError):  # the process ended meanwhile, or the kernel does not count I/O
             status = Path(f"/proc/{pid}/status").read_bytes()
             resident_bytes += parse_counters(status).get("VmRSS", 0)
             if pid == pids[0]:
                 waits = sum(map(int, re.findall(rb"\nvoluntary_ctxt_switches:\s+(\d+)", status)))
+                fields = Path(f"/proc/{pid}/task/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+                main_ticks = sum(map(int, fields[11:13]))
             io_bytes += sum(map(int, re.findall(rb"[rw]char: (\d+)", read_private(Path(f"/proc/{pid}/io")))))
-    return ProcessCounters(io_bytes, resident_bytes, waits)
+    return ProcessCounters(io_bytes, resident_bytes, waits, main_ticks / TICKS_PER_SECOND)
 
 
 def _is_sleeping(pid: int) -> bool:

@@ -3,7 +3,8 @@
 A rank that is waiting for its peers is not at fault. Its wait is evidence against those peers.
 """
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -60,6 +61,10 @@ WAITING_SHARE = 1 / 6
 """Multiple of `limits.step` after which waiting counts as evidence against the peers."""
 BLAMELESS_ACTIVITIES = frozenset({Activity.IDLE, Activity.SEND, Activity.GATHER})
 """No timeout blames a rank in these activities. Each wait for its own device in them counts as COMPUTE instead."""
+MAIN_THREAD_FRAMES = re.compile(r'"MainThread"\n((?: +\S.*\n?)+)')
+"""The main thread's frames in py-spy's output, innermost first."""
+WAITING_FRAME = re.compile(r" +\S+ \((?:.*/)?mindspore/(?!.*api\.py:)")
+"""A frame in which MindSpore may wait for its other threads. A graph, which `api.py` runs, computes in the caller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,8 @@ class ProcessCounters:
     resident_bytes: int = 0
     waits: int = 0
     """The number of times that the training thread has blocked. It is constant in a deadlock."""
+    main_cpu: float = 0.0
+    """The CPU seconds of the training thread alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +148,49 @@ class SampleHistory:
     """The time of the latest operator compilation in the current activity, or else `entered`."""
     pauses: Pauses
     inactivity: Inactivity
+
+
+@dataclass(frozen=True, slots=True)
+class BusyWait:
+    """The time for which a script has waited in one MindSpore call, with CPU use but without work."""
+
+    since: float
+    window: ProcessSample
+    """The first sample of the current window."""
+    frames: str = ""
+    """The training thread's stack, or empty if it does not wait."""
+
+
+def update_busy_wait(before: BusyWait | None, history: SampleHistory, read_stack: Callable[[], str]) -> BusyWait:
+    """Extend the wait by a window in which only the training thread has run, and after which its stack is the same."""
+    sample = history.last
+    if before is None or history.compiled > before.window.at or sample.page_counters != before.window.page_counters:
+        return BusyWait(sample.at, sample)
+    window = before.window
+    if sample.at - window.at < WORK_WINDOW_SECONDS:
+        return before
+    main_cpu = sample.counters.main_cpu - window.counters.main_cpu
+    has_grown = sample.counters.resident_bytes - window.counters.resident_bytes >= WORK_BYTES
+    has_worked = has_grown or _has_worked(window, replace(sample, cpu=sample.cpu - main_cpu))
+    if has_worked or main_cpu < WORK_CPU_SECONDS or "D" in sample.thread_states:
+        return BusyWait(sample.at, sample)
+    found = MAIN_THREAD_FRAMES.search(read_stack())
+    if found is None or not WAITING_FRAME.match(frames := found[1].rstrip()):
+        return BusyWait(sample.at, sample)
+    return BusyWait(before.since if before.frames in ("", frames) else sample.at, sample, frames)
+
+
+def check_busy_wait(wait: BusyWait, stuck: Stuck | None, usual: float, patience: float) -> Stuck | None:
+    """Return `stuck` with the evidence of a busy wait. The rank stays 'busy', since it may wait for one that works."""
+    sample = wait.window
+    seconds = sample.at - wait.since
+    limit = max(IDLE_SHARES[Activity.EVALUATE] * patience, MAX_USUAL_STEPS * usual, 2 * WORK_WINDOW_SECONDS)
+    if seconds < limit or (stuck is not None and stuck.how != "busy"):
+        return stuck
+    is_deadlocked = seconds >= DEADLOCK_SHARE * patience
+    phase = SCRIPT_PHASE if sample.is_unreported else sample.phase.name.lower()
+    stuck = stuck or Stuck("busy", phase, sample.step, seconds, is_early=not is_deadlocked)
+    return msgspec.structs.replace(stuck, is_deadlocked=is_deadlocked)
 
 
 def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHistory:

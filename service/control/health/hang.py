@@ -124,9 +124,9 @@ def is_script_working(stuck: Mapping[int, Stuck], seen: Seen) -> bool:
     """Return whether a script whose ranks have all exceeded a timeout may be computing, as in a step callback.
 
     On CPUs, a rank spins while it waits in a collective, so an idle rank is blocked. On accelerators, an idle rank may
-    be waiting for a busy one, until it counts as deadlocked.
+    be waiting for a busy one, until it counts as deadlocked. A rank that spins for that long counts as deadlocked too.
     """
-    if any(each.is_certain for each in stuck.values()):
+    if any(each.is_certain for each in stuck.values()) or _are_deadlocked(stuck, stuck, seen):
         return False
     reports = seen.reports(stuck)
     busy = [each.how == "busy" for each in stuck.values()]

@@ -18,6 +18,7 @@ from service.control.lifecycle.ending import emit_evidence, fail
 from service.control.lifecycle.exclusions import excuse_node_faults
 from service.control.lifecycle.stopping import end_stopped_generation
 from service.control.state.idle_time import Moment, end_stall, get_time, is_stalled, set_time
+from service.control.state.observation import Starting
 from workers.common.messages.reason import NOTHING, Reason, is_repeat, kinds_in
 from workers.common.spec.model import Limits
 from workers.common.wire.reports import RankReport, Stuck
@@ -39,12 +40,33 @@ def track_stall(draft: Draft, reports: list[RankReport]) -> None:
     stalled = find_stalled_ranks(draft.live, draft.seen, reports_waits=spec.is_tokenizing or not spec.is_plain_script)
     if _is_earlier_wait(draft, stalled):
         stalled = {}
+    _end_unobserved_stall(draft, reports)
+    if is_stalled(draft.live) and not stalled and _awaits_reports(draft):
+        return
     _record_stall(draft, _find_stall_start(draft, stalled))
     if stalled and find_hung_ranks(draft.live, draft.live.hosts, draft.seen, draft.live.hosts):
         return  # the failure has events of its own
     _report_blockage(draft, reports, stalled)
     if stalled:
         _record_stacks(draft, stalled)
+
+
+def _end_unobserved_stall(draft: Draft, reports: list[RankReport]) -> None:
+    """End a stall from which the ranks recovered during a controller outage. Their steps since then show when."""
+    live = draft.live
+    since = get_time(live, Moment.STALL)
+    updated_at = draft.snapshot.changed
+    steps = draft.job.step - draft.snapshot.job.step
+    if since is None or updated_at is None or steps <= 0 or draft.start_timeout(updated_at) == updated_at:
+        return
+    seconds = steps * max((report.step_seconds for report in reports), default=0.0)
+    recovered_at = max(since, updated_at, draft.now - timedelta(seconds=seconds))
+    draft.generation = end_stall(live, min(recovered_at, draft.now))
+
+
+def _awaits_reports(draft: Draft) -> bool:
+    """Return whether a member has not answered this controller yet, so that its evidence is unknown."""
+    return any(isinstance(host, Starting) and not host.is_silent for host in map(draft.seen.host, draft.live.hosts))
 
 
 def _is_earlier_wait(draft: Draft, stalled: Mapping[int, Stuck]) -> bool:
@@ -62,6 +84,9 @@ def _find_stall_start(draft: Draft, stalled: Mapping[int, Stuck]) -> datetime | 
     blocked = [report.rank for report in draft.seen.reports(draft.live.hosts) if waits_for_storage(report)]
     if since is None or not blocked or any(rank.state not in ("training", "saving") for rank in blocked):
         return None
+    # A new controller has not seen the ranks for long enough, but the stored step shows that the stall continues.
+    if is_stalled(draft.live) and draft.job.replaying_from is None and draft.job.step == draft.snapshot.job.step:
+        return since
     limit = max(draft.job.spec.limits.step, STORAGE_STALL_STEPS * blocked[0].step_seconds)
     return since if (draft.now - since).total_seconds() >= limit else None
 

@@ -190,8 +190,18 @@ def test_cpu_time_on_all_ranks_is_a_sign_of_work_unless_the_timeout_is_lowered(s
     assert (then.job.phase is Phase.DRAINING) == is_ended
 
 
+@pytest.mark.parametrize("do_all_spin", [True, False])
+def test_ranks_that_spin_on_cpus_are_restarted_unless_one_computes(do_all_spin):
+    evidence = {1: SPINNING, 2: SPINNING if do_all_spin else BUSY}
+    hosts = {n: Reporting(msgspec.structs.replace(report(n).report, stuck=stuck)) for n, stuck in evidence.items()}
+    first = turn(running(), hosts)
+    then = turn(first.job, hosts, now=61, current=first.generation)
+    assert (then.job.phase is Phase.DRAINING) == do_all_spin
+
+
 BUSY = Stuck("busy", "compute", 7, 60.0)
 IDLE = Stuck("idle", "compute", 7, 10.0)
+SPINNING = Stuck("busy", "compute", 7, 600.0, is_deadlocked=True)
 IDLE_SCRIPT = Stuck("idle", "script", 7, 600.0, is_deadlocked=True)
 
 
@@ -202,6 +212,9 @@ IDLE_SCRIPT = Stuck("idle", "script", 7, 600.0, is_deadlocked=True)
         ([BUSY, IDLE], 0.0, True, False),
         ([BUSY, msgspec.structs.replace(IDLE, is_deadlocked=True)], 0.0, True, True),
         ([BUSY, msgspec.structs.replace(BUSY, is_certain=True)], 0.0, True, True),
+        ([BUSY, SPINNING], 0.0, True, False),
+        ([SPINNING, SPINNING], 0.0, True, True),
+        ([SPINNING, SPINNING], 0.9, True, False),
         ([IDLE], 0.9, True, False),
         ([IDLE], None, True, True),
         ([IDLE_SCRIPT], 0.0, True, True),

@@ -249,6 +249,48 @@ def test_a_script_that_publishes_no_activity_may_compute_for_any_time():
     assert judged(ProcessSample(at, "R", at, Activity.EVALUATE, 0, is_unreported=True) for at in range(4000)) is None
 
 
+ASNUMPY = "Tensor.asnumpy (mindspore/common/tensor.py:1090)"
+
+
+@pytest.mark.parametrize("phase", [Activity.IDLE, Activity.COMPILE, Activity.COMPUTE, Activity.SAVE])
+@pytest.mark.parametrize(
+    ("frame", "change", "is_deadlock"),
+    [
+        (ASNUMPY, "", True),
+        (ASNUMPY, "line", False),
+        (ASNUMPY, "threads", False),
+        (ASNUMPY, "memory", False),
+        (ASNUMPY, "step", False),
+        ("score (train.py:3)", "", False),
+        ("_CellGraphExecutor._exec_pip (mindspore/graph/api.py:2432)", "", False),
+    ],
+)
+def test_a_script_that_spins_in_one_call_is_deadlocked(page, tmp_path, monkeypatch, phase, frame, change, is_deadlock):
+    at = 0
+
+    def vary(name, rate=1):
+        return at * rate if change == name else 0
+
+    stack = 'Thread 1 (active): "MainThread"\n    {}\n    <module> (train.py:{})\nThread 2 (idle)\n    run (a.py:{})'
+    monkeypatch.setattr(hang_evidence, "time", SimpleNamespace(monotonic=lambda: at))
+    monkeypatch.setattr(hang_evidence, "_stack", lambda pid: stack.format(frame, vary("line"), at))
+    monkeypatch.setattr(hang_evidence, "_read_thread_states", lambda pids: frozenset("RS"))
+    monkeypatch.setattr(
+        hang_evidence, "read_process_counters", lambda pids: ProcessCounters(0, vary("memory", 20_000), 0, at)
+    )
+    process = SimpleNamespace(folder=tmp_path, pid=0, output=Output(tmp_path / "none"))
+    watcher = hang_evidence.HangWatcher(process, PATIENCE, ("train.py",))
+    found = {}
+    for at in range(0, 601, 3):
+        if at == 0 or change == "step":
+            page.enter(phase, at)
+        tree = hang_evidence.ProcessTree("R", at + vary("threads", 0.1), frozenset(), (0,))
+        found[at] = watcher.sample(RankReport("training", step_seconds=USUAL), tree, is_compiling=False)
+    assert [at for at, stuck in found.items() if stuck and stuck.is_deadlocked] == ([600] if is_deadlock else [])
+    if is_deadlock:
+        assert (found[120].how, found[600].how, found[600].is_early) == ("busy", "busy", False)
+
+
 def test_light_work_is_no_stall_with_a_short_step_timeout():
     history = None
     for at in range(100):
