@@ -108,15 +108,20 @@ class HangWatcher:
         sample = replace(sample, page_counters=page_counters, is_unreported=is_unreported)
         self._history = add_sample(self._history, self._add_signs_of_progress(sample, tree.pids))
         self._step_seconds = report.step_seconds or self._step_seconds
-        found = detect_hang(self._history, self._step_seconds, self._patience)
-        if self._runs_own_loop:
-            self._busy_wait = update_busy_wait(self._busy_wait, self._history, lambda: _stack(self._process.pid))
-            found = check_busy_wait(self._busy_wait, found, self._step_seconds, self._patience)
+        found = self._diagnose(self._history)
         if _get_diagnosis(found) != _get_diagnosis(self._stuck):
             if found is not None and (found.how != "waiting" or found.is_deadlocked):
                 found = self._with_evidence(found)
             self._stuck = found
         return self._stuck
+
+    def _diagnose(self, history: SampleHistory) -> Stuck | None:
+        """Apply the rules. Only a plain script calls MindSpore's collectives, in which a rank may spin."""
+        found = detect_hang(history, self._step_seconds, self._patience)
+        if not self._runs_own_loop:
+            return found
+        self._busy_wait = update_busy_wait(self._busy_wait, history, lambda: _stack(self._process.pid))
+        return check_busy_wait(self._busy_wait, found, self._step_seconds, self._patience)
 
     def _add_signs_of_progress(self, sample: ProcessSample, pids: Sequence[int]) -> ProcessSample:
         """Add what the early timeout and the deadlock timeout need to tell a long pause from a hang."""

@@ -204,6 +204,7 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
         stopped = before.stopped
     last = before.last
     has_moved = (sample.phase, sample.step, sample.device_wait) != (last.phase, last.step, last.device_wait)
+    has_moved |= sample.page_counters[0] != last.page_counters[0]  # samples miss a short fetch between two passes
     # State R: it runs, or waits for a core. State D: it waits for a disk, which is not its fault.
     is_alive = has_moved or sample.state in "RD" or sample.cpu - before.last_active.cpu >= MIN_CPU_SECONDS
     is_alive |= _has_worked(before.inactivity.window, sample)  # a slow download uses almost no CPU time

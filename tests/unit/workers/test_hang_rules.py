@@ -310,6 +310,14 @@ def test_a_slow_download_is_not_idle():
     assert judged(samples).how == "busy"
 
 
+@pytest.mark.parametrize("phase", [Activity.COMPUTE, Activity.EVALUATE, Activity.SEND])
+def test_passes_that_complete_between_two_samples_are_progress(page, watch, phase):
+    page.enter(phase, 0)
+    for _ in range(40):  # a long first step, or a long evaluation
+        page.advance()
+        assert watch(100, step_seconds=0) is None
+
+
 def test_each_pass_restarts_the_early_timeout(page, watch):
     for _ in range(2):
         page.enter(Activity.COMPUTE, 7)

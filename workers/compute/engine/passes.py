@@ -223,6 +223,8 @@ class PassRunner:
         """
         batch = MicroBatch((0, -1, number), samples or len(arrays[0]), arrays, keep_outputs=keep_outputs)
         self.last_batch = arrays
+        if self._page is not None:
+            self._page.advance()  # each batch has its own timeout
         for run, stage in enumerate(self._stages):
             with self._gathering(run):
                 output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
