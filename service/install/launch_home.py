@@ -112,7 +112,7 @@ def _take_over(settings: Settings, *, is_loaded: bool = False) -> list[Section]:
     if not is_loaded:
         load_databases(folder, settings.database_folder)
     report = reconcile(settings, utc_now(), adopts=True)
-    _end_cancelled_jobs(settings)
+    end_cancelled_jobs(settings)
     return report
 
 
@@ -126,7 +126,7 @@ def _fence_generations(settings: Settings) -> None:
             ReferenceStore(engine).skip_generations(job, last + FENCED_GENERATIONS, utc_now(), why)
 
 
-def _end_cancelled_jobs(settings: Settings) -> None:
+def end_cancelled_jobs(settings: Settings) -> None:
     """Take the controller's decisions about cancelled jobs, whose ranks have ended with their allocation."""
     with disposing(open_engine(settings.database_url)) as engine:
         store = JobStore(engine, new_term(engine, presence.LAUNCH, utc_now()))
@@ -162,7 +162,7 @@ def editing_home(settings: Settings, version: object) -> Iterator[None]:
         require_independent(settings)
         _take_over(settings, is_loaded=True)
         yield
-        _end_cancelled_jobs(settings)
+        end_cancelled_jobs(settings)
         save_home(settings)
 
 
@@ -239,9 +239,9 @@ def set_wait_reason(settings: Settings, job: str, why: Reason) -> None:
         ReferenceStore(engine).set_wait_reason(job, why)
 
 
-def set_paused(settings: Settings, jobs: Sequence[str], *, is_paused: bool) -> None:
-    """Pause or resume jobs, with or without the service. No user has requested it, so it adds no event."""
+def set_held(settings: Settings, jobs: Sequence[str], *, is_held: bool) -> None:
+    """Keep jobs from starting, or release them, with or without the service."""
     with disposing(open_engine(settings.database_url)) as engine:
         for job in jobs:
             with suppress(Conflict):  # a job that is ending needs no nodes
-                RequestStore(engine).pause(job, is_paused, utc_now(), adds_event=False)
+                RequestStore(engine).hold(job, is_held)

@@ -90,17 +90,21 @@ class RequestStore(Repository):
             update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
-    def pause(self, job: str, is_paused: bool, now: datetime, *, adds_event: bool = True) -> None:
+    def pause(self, job: str, is_paused: bool, now: datetime) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            row = _lock_open_job(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
-            if sweep := connection.scalar(sa.select(t.sweeps.trials.c.sweep).filter_by(job=job)):
-                raise Conflict(Reason.of("sweep_controls_job", job=job, name=sweep))
-            if row.desired_paused != is_paused:
+            row = _lock_pausable_job(connection, job, is_paused)
+            if row.desired_paused != is_paused or (is_paused and not _is_pause_requested(connection, job)):
                 update_desired_state(connection, job, desired_paused=is_paused)
-                if adds_event:
-                    text = Reason.of("asks_pause" if is_paused else "asks_resume")
-                    add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
+                text = Reason.of("asks_pause" if is_paused else "asks_resume")
+                add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
+
+    def hold(self, job: str, is_held: bool) -> None:
+        """Pause or resume a job without an event, unless a user has paused it. Raises Conflict if it has ended."""
+        with writing_in_turn(self._engine) as connection:
+            _lock_pausable_job(connection, job, is_held)
+            if not _is_pause_requested(connection, job):
+                update_desired_state(connection, job, desired_paused=is_held)
 
     def save(self, job: str, now: datetime, drill: int | None = None) -> None:
         """Request a checkpoint of the current step or a later one.
@@ -285,6 +289,20 @@ def _lock_open_job(connection: Connection, job: str, what: Reason) -> sa.Row[Any
     if row.phase in OVER or row.desired_run == "cancel":
         raise Conflict(Reason.of("job_ending", job=job, phase=row.phase, what=what))
     return row
+
+
+def _lock_pausable_job(connection: Connection, job: str, is_paused: bool) -> sa.Row[Any]:
+    """Lock a job's row to pause or resume it. Raises Conflict if it is ending, or if a sweep controls it."""
+    row = _lock_open_job(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
+    if sweep := connection.scalar(sa.select(t.sweeps.trials.c.sweep).filter_by(job=job)):
+        raise Conflict(Reason.of("sweep_controls_job", job=job, name=sweep))
+    return row
+
+
+def _is_pause_requested(connection: Connection, job: str) -> bool:
+    """Return whether a user has requested a pause, and no resume since."""
+    requests = sa.select(t.events.c.kind).where(t.events.c.job == job, t.events.c.kind.in_(("PAUSE", "RESUME")))
+    return bool(connection.scalar(requests.order_by(t.events.c.id.desc()).limit(1)) == "PAUSE")
 
 
 def update_desired_state(connection: Connection, job: str, **values: object) -> None:

@@ -18,6 +18,7 @@ from api.connection import NotReachable, drop_none
 from service.install import rendezvous
 from service.install.allocation import (
     OPTIONS,
+    SLURM,
     choose_stop_time,
     count_allocated_cpus,
     detect_allocation,
@@ -120,7 +121,9 @@ def _run_worker(node: Node) -> int:
             break
         time.sleep(rendezvous.POLL_SECONDS)
     err.print(f"node {node.allocation.rank}: {news.outcome or 'stopped by a signal'}")
-    return UNFINISHED if news.exit_code is None else news.exit_code
+    if news.exit_code is not None:
+        return news.exit_code
+    return 0 if SLURM.nodes in os.environ else UNFINISHED  # under `srun`, any other code could mask the head's
 
 
 def _join_head(node: Node, ray_address: str) -> Settings:

@@ -64,7 +64,7 @@ class Head:
     obstacle: Reason = NOTHING
     """The job's current wait, if another allocation would not end it."""
     lacks_nodes: bool = False
-    """Whether the jobs have started before all nodes had joined."""
+    """Whether a node was lost or had never joined when the job last waited."""
     is_first_job: bool = True
     """Whether the head has followed this job from the start of the allocation."""
 
@@ -176,9 +176,22 @@ def _switch_job(head: Head, *, follows_training: bool) -> bool:
         others = [job for job in others if follows_training and job.phase is not Phase.WAITING]
     if not others:
         return False
+    if head.job is not None:
+        _record_job(head, others[0].id)
     head.job, head.is_first_job, head.obstacle, head.last_reason = others[0].id, False, NOTHING, ""
     _observe_progress(head)
     return True
+
+
+def _record_job(head: Head, job: str) -> None:
+    """Make a job the command's latest one, so that the next command reports the same end as this one."""
+    home = head.settings.home
+    _require_own_home(head)
+    try:
+        for record in launch_record.load_records(home)[-1:]:
+            launch_record.add_record(home, replace(record, job=job))
+    except OSError as error:
+        err.print(f"warning: cannot record job {job} in {home}: {error}")
 
 
 def _build_record(records: Sequence[Record], job: JobFiles | None, words: Sequence[str], home: Path) -> Record | None:
@@ -201,7 +214,7 @@ def _begin_allocation(head: Head, wanted: Record | None) -> None:
     head.progress = replace(head.progress, idle_allocations=head.progress.idle_allocations + 1, is_released=False)
     save_progress(settings.home, head.progress)
     head.held = [job.id for job in _list_runnable(settings)]
-    launch_home.set_paused(settings, head.held, is_paused=True)
+    launch_home.set_held(settings, head.held, is_held=True)
 
 
 def _observe_progress(head: Head) -> Continuation:
@@ -215,7 +228,7 @@ def _observe_progress(head: Head) -> Continuation:
 
 
 def _release_jobs(head: Head) -> None:
-    launch_home.set_paused(head.settings, head.held, is_paused=False)
+    launch_home.set_held(head.settings, head.held, is_held=False)
     head.held = ()
 
 
@@ -236,6 +249,7 @@ def _end_allocation(head: Head) -> tuple[int, str]:
     _print_last_lines(head)
     with suppress(OSError, StorageError):  # the next allocation tries again
         launch_home.record_checkpoints(settings)
+    launch_home.end_cancelled_jobs(settings)
     _switch_job(head, follows_training=False)
     earlier_run = head.progress.last_run
     continuation = _observe_progress(head)
@@ -326,7 +340,6 @@ def _wait_for_nodes(head: Head, client: Client) -> bool:
         is_late = time.monotonic() > deadline
         if count >= node.allocation.nodes or (count and is_late):
             out.print(f"{count} of {node.allocation.nodes} nodes have joined")
-            head.lacks_nodes = count < node.allocation.nodes
             return True
         if is_late:
             raise NotReachable(f"not ready after {JOIN_SECONDS:g} s\nlogs: {node.log.parent}")
@@ -377,6 +390,8 @@ def _follow_job(head: Head, client: Client, job: str, feed: JobFeed) -> None:
             for text in (*(feed.output() if head.feed else ()), *feed.news(status)):
                 out.print(text, highlight=False)
             copier.copy_if_due((status["phase"], status["generation"], client.rows(job, "checkpoints")))
+            if status["phase"] == "WAITING":
+                head.lacks_nodes = sum(row["is_alive"] for row in client.nodes()) < node.allocation.nodes
         except (NotReachable, MusterError) as error:
             if not is_transient(error) or time.monotonic() - responded_at > MAX_OUTAGE_SECONDS:
                 raise

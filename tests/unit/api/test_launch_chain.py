@@ -18,6 +18,7 @@ from api.cli.full.launch_node import Node, StopRequest
 from service import presence
 from service.clock import utc_now
 from service.control.state.continuation import Continuation, Source
+from service.control.state.job import Phase
 from service.errors import StorageMismatch
 from service.install import launch_home
 from service.install.allocation import Allocation
@@ -177,7 +178,7 @@ def idle(*_):
 
 def follow_until_it_gives_up(run, head):
     run.advance(3)
-    client = Mock(job=lambda job: Queries(run.engine, run.engine).job(job), rows=lambda *_: [])
+    client = Mock(job=lambda job: Queries(run.engine, run.engine).job(job), rows=lambda *_: [], nodes=list)
     with patch.multiple(launch_head, USER_SECONDS=0, POLL_SECONDS=0.01):
         launch_head._follow_job(head, client, head.job, Mock(news=lambda _: ()))
 
@@ -378,18 +379,62 @@ def test_a_job_that_waits_for_another_one_does_not_end_the_allocation(home):
 
 
 @pytest.mark.slow
-def test_a_node_that_has_not_joined_does_not_end_the_chain_at_once(home):
-    def wait_without_a_node(_, head):
-        nodes = [{"is_alive": True, "seen": "9999-01-01T00:00:00+00:00"}]
-        head.node.allocation = Allocation(nodes=2)
-        with patch.object(launch_head, "JOIN_SECONDS", -1), patch.object(Node, "check_supervisor"):
-            assert wait_for_nodes(head, Mock(nodes=lambda: nodes))
-        head.node.allocation = Allocation()
-        status = {"id": "mine", "phase": "WAITING", "desired_paused": False, "reason": "needs 2 nodes"}
-        launch_head._note_obstacle(head, status | {"reason_parts": {"kind": "needs"}}, waited=301)
+@pytest.mark.parametrize(("is_alive", "codes"), [(False, [75, 75, 3]), (True, [3])])
+def test_a_missing_node_does_not_end_the_chain_at_once(home, is_alive, codes):
+    def wait_for_capacity(_, head):
+        status = {"id": "mine", "phase": "WAITING", "desired_paused": False, "reason": "needs 2 nodes", "generation": 0}
+        status["reason_parts"] = {"kind": "needs"}
+        nodes = [{"is_alive": True}, {"is_alive": is_alive}]
+        client = Mock(job=lambda _: status, rows=lambda *_: [], nodes=lambda: nodes)
+        with (
+            patch.object(head.node, "allocation", Allocation(nodes=2)),
+            patch.object(launch_head, "CAPACITY_SECONDS", 0),
+        ):
+            launch_head._follow_job(head, client, "mine", Mock(news=lambda _: ()))
 
-    wait_for_nodes = launch_head._wait_for_nodes
-    assert [allocate(home, wait_without_a_node)[0] for _ in range(3)] == [75, 75, 3]
+    assert [allocate(home, wait_for_capacity)[0] for _ in codes] == codes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("requests", "code"), [([True, True], 3), ([True, False], 75)])
+def test_a_pause_while_the_head_waits_for_nodes_is_kept(home, requests, code):
+    def request_and_stop(head, _):
+        with disposing(open_engine(head.settings.database_url)) as engine:
+            for is_paused in requests:
+                RequestStore(engine).pause("mine", is_paused, utc_now())
+        head.node.stop.is_signalled = True
+
+    with patch.object(launch_head, "_wait_for_nodes", request_and_stop):
+        found, text = muster("launch", "--home", str(home))
+    assert (found, read_jobs()["mine"]["desired_paused"]) == (code, requests[-1]), text
+    assert muster("events", "mine")[1].count("pause requested") == 1
+
+
+@pytest.mark.slow
+def test_a_job_that_is_cancelled_while_the_service_stops_asks_for_no_allocation(home):
+    def cancel(head):
+        with disposing(open_engine(head.settings.database_url)) as engine:
+            RequestStore(engine).cancel("mine", utc_now())
+
+    with patch.object(launch_head, "_print_last_lines", cancel):
+        code, text = allocate(home, train)
+    assert (code, "`muster clone mine --resume`" in text) == (1, True), text
+
+
+@pytest.mark.slow
+def test_the_next_command_reports_the_job_that_the_allocation_followed_last(home):
+    def end_both_jobs(run, head):
+        train(run, head)
+        for job in ("mine", clone):
+            assert head.job == job
+            RequestStore(run.engine).cancel(job, run.now)
+            run.advance(10)
+            launch_head._switch_job(head, follows_training=True)
+        run.check = lambda: run.phases.update(mine=Phase.WAITING)
+
+    clone = clone_job()
+    for code, text in (allocate(home, end_both_jobs), allocate(home, idle)):
+        assert (code, f"job {clone} " in text) == (1, True), text
 
 
 @pytest.mark.slow

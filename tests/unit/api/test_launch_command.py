@@ -191,6 +191,8 @@ def test_a_stopped_worker_waits_for_the_exit_code_of_a_head_that_is_saving(tmp_p
     with rendezvous.announcing(tmp_path) as news:
         eventually(lambda: watcher.refresh().workers)
         assert launch._run_worker(node) == 75
+        with patch.dict(os.environ, SLURM_STEP_NUM_NODES="2"):
+            assert launch._run_worker(node) == 0, "srun would report 75 instead of the head's code"
         news.is_stopping = True
         eventually(lambda: watcher.refresh().is_stopping)
         Timer(0.1, setattr, (news, "exit_code", 3)).start()
