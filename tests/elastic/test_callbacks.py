@@ -64,6 +64,39 @@ def test_restoring_a_callback_leaves_the_weights_that_it_aliases_unchanged(tmp_p
     assert any(each.name.startswith("another rank runs the callbacks of steps 12 to 13") for each in rank.records)
 
 
+WARM_FUNCTION = """
+import mindspore as ms
+import numpy as np
+from mindspore import nn
+
+network = nn.Dense(4, 1)
+x = np.arange(32, dtype="float32").reshape(8, 4) / 32
+
+
+@ms.jit
+def score(inputs):
+    return network(inputs).sum()
+
+
+before = float(score(ms.Tensor(x)))
+model = ms.Model(network, nn.MSELoss(), nn.SGD(network.trainable_params(), 0.1))
+model.train(1, ms.dataset.NumpySlicesDataset((x, x[:, :1] + 3), shuffle=False).batch(4))
+with open("scores.json", "w") as file:
+    print([before, float(score(ms.Tensor(x))), float(network(ms.Tensor(x)).sum())], file=file)
+"""
+
+
+@pytest.mark.sample(1, group="elastic runs")
+def test_a_jit_function_that_ran_before_the_training_sees_the_trained_weights(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "train.py").write_text(WARM_FUNCTION)
+    train_elastic(tmp_path, project=project)
+    before, compiled, uncompiled = json.loads(read_files(tmp_path)["scores.json"])
+    assert compiled == pytest.approx(uncompiled)
+    assert compiled > before + 1
+
+
 @pytest.mark.sample(1, group="elastic runs")
 def test_a_callback_stops_all_ranks_at_its_step(tmp_path):
     options = "--reduce none --cell Clipping --initial-epoch 1 --callbacks checkpoint Recording Stopping"

@@ -149,6 +149,14 @@ def list_jit_parameters(key: str) -> list[ms.Parameter]:
     return [item for item in found.values() if isinstance(item, ms.Parameter)]
 
 
+def discard_jit_graphs(parameters: Iterable[ms.Parameter]) -> None:
+    """Make each `@jit` function that has used one of these parameters compile again at its next call."""
+    identities = set(map(id, parameters))
+    for key in [*_api.ms_compile_cache]:
+        if not identities.isdisjoint(map(id, list_jit_parameters(key))):
+            _api.ms_compile_cache.discard(key)
+
+
 @functools.cache
 def keeps_first_memory() -> bool:
     """Return whether a `@jit` function that has run ignores `set_data`, with this MindSpore version and device."""

@@ -7,8 +7,10 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Layout, Work
+from workers.compute.internals.graph_cache import discard_jit_graphs
 from workers.compute.internals.transforms import ChainExecutor
 from workers.compute.loading.context import call_build
+from workers.compute.loading.pretrained import list_parameters
 from workers.data.chains import Chain
 from workers.data.dataset import as_indexable
 from workers.program import Program
@@ -20,6 +22,7 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
     Chain.create_executor = ChainExecutor
     program, hooks = call_build(work, make_sum)
     refuse_lambdas(program)
+    discard_jit_graphs(list_parameters(program))  # the rank moves them, and a graph keeps its first memory
     return with_samples(program), hooks
 
 
