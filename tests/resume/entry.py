@@ -9,20 +9,24 @@ import threading
 
 import msgspec
 
+from workers.compute.script import objects
+from workers.compute.script.aliases import CallObjects
 from workers.compute.script.cells import Cells
 from workers.compute.script.state import CallState
 from workers.script import agreement, rank
 
 
-def omit_compilations():
+def keep_fields(*names):
     capture = CallState.capture
 
     def capture_old_fields(state):
         data, problem = capture(state)
         fields = msgspec.msgpack.decode(data)
-        return msgspec.msgpack.encode({name: fields[name] for name in ("delta", "rngs", "modes")}), problem
+        return msgspec.msgpack.encode({name: fields[name] for name in names}), problem
 
     CallState.capture = capture_old_fields
+    objects.mark_in_place = lambda values: values
+    CallObjects.capture_with_aliases = CallObjects.capture
 
 
 def run_and_exit(channel):
@@ -31,7 +35,9 @@ def run_and_exit(channel):
         if "OMITS_RENAMED" in os.environ:  # as release 0.4.0 does
             Cells.list_renamed = lambda self: None
         if "OMITS_COMPILATIONS" in os.environ:  # as release 0.5.0 does
-            omit_compilations()
+            keep_fields("delta", "rngs", "modes")
+        if "OMITS_MARKS" in os.environ:  # as release 0.6.0 does
+            keep_fields("delta", "rngs", "modes", "phases", "compilations")
         rank.OWN_LOOP_SECONDS = float(os.environ.get("OWN_LOOP_SECONDS", "3600"))
         rank.run_and_exit(channel)
     # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.

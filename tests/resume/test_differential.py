@@ -186,7 +186,7 @@ def test_set_data_after_a_jit_run_is_ignored_by_a_resumed_loop_too_and_then_caus
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("shape", ["pynative_views", "pynative_reloaded"])
+@pytest.mark.parametrize("shape", ["pynative_views", "pynative_reloaded", "pynative_kept_aliases"])
 def test_views_and_weights_that_are_loaded_between_calls_resume(new_job, plain, shape):
     job = new_job(shape).run("kill", "0/step-5").run()
     assert steps_in(job.points()) <= 3
@@ -229,6 +229,13 @@ def test_a_snapshot_without_compilations_is_rerun_only_if_a_constant_has_changed
     job = new_job(shape, variables=lambda rank: {"OMITS_COMPILATIONS": "1"}).run("kill", "0/step-3")
     assert job.run().points()[0] == f"0/step-{first_step}"
     assert job.files() == plain(shape).files()
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shape", ["pynative_warm_call", "pynative_views"])
+def test_a_snapshot_without_marks_restores_views_and_the_parameters_of_jit_functions_in_place(new_job, plain, shape):
+    job = new_job(shape, variables=lambda rank: {"OMITS_MARKS": "1"}).run("kill", "0/step-5").run()
+    assert (job.points()[0], job.files()) == ("0/step-5", plain(shape).files())
 
 
 def test_renamed_parameters_of_an_earlier_release_cause_a_rerun(new_job, plain):

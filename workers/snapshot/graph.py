@@ -164,23 +164,28 @@ class ObjectGraph:
         """Deserialize a delta. Raises KeyError if it refers to an object that this graph lacks."""
         return [(self.tracked[key], change) for key, change in self.load(data).items()]
 
-    def prepare(self, data: bytes, *, with_pinned: bool = True) -> Callable[[], None]:
-        """Deserialize a delta without changing anything, and return the function that applies it."""
+    def load_changes(self, data: bytes, *, with_pinned: bool) -> list[tuple[Tracked, Any]]:
+        """Like `list_changes`, optionally without the pinned attributes."""
         changes = self.list_changes(data)
         if not with_pinned:
             for tracked, change in changes:
                 for name in tracked.state.pinned:
                     change.pop(name, None)
-        return lambda: _write_changes(changes)
+        return changes
+
+    def prepare(self, data: bytes, *, with_pinned: bool = True) -> Callable[[], None]:
+        """Deserialize a delta without changing anything, and return the function that applies it."""
+        changes = self.load_changes(data, with_pinned=with_pinned)
+        return lambda: write_changes(changes)
 
     @contextlib.contextmanager
     def applying(self, data: bytes) -> Iterator[None]:
         """Apply a delta within the context, and undo it afterwards."""
         changes = self.list_changes(data)
         inverse = [(tracked, _invert_change(tracked.state, change)) for tracked, change in changes]
-        _write_changes(changes)
+        write_changes(changes)
         yield
-        _write_changes([(tracked, change) for tracked, change in inverse if change is not None])
+        write_changes([(tracked, change) for tracked, change in inverse if change is not None])
 
     def baseline_values(self) -> Iterator[tuple[Any, Any]]:
         """Yield (owner, value) for each atom in the baseline. An array is represented by its digest, as bytes."""
@@ -201,7 +206,8 @@ def array_digest(array: np.ndarray[Any, Any]) -> bytes:
     return repr(array.shape).encode() + xxhash.xxh3_64_digest(content.data)
 
 
-def _write_changes(changes: list[tuple[Tracked, Any]]) -> None:
+def write_changes(changes: list[tuple[Tracked, Any]]) -> None:
+    """Apply the result of `ObjectGraph.list_changes`."""
     for tracked, change in changes:
         assert tracked.state.write is not None, "only writable state is captured"
         tracked.state.write(change)

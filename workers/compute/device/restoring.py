@@ -84,14 +84,24 @@ def using_memory(pairs: Sequence[tuple[Parameter, Tensor]]) -> Iterator[None]:
             item.assign_value(memory)
 
 
-def tie_parameter(parameter: Parameter, owner: Parameter) -> None:
-    """Make a parameter share another's memory."""
-    parameter.set_data(owner)
+def tie_parameter(tensor: Tensor, owner: Parameter) -> None:
+    """Make a tensor share a parameter's memory."""
+    if isinstance(tensor, Parameter):
+        tensor.set_data(owner)
+    else:
+        tensor.assign_value(owner)
 
 
 def locate_tensor(tensor: Tensor) -> int:
     """Return the address of a tensor's first element, or 0 if it is not initialized."""
     return int(tensor.data_ptr()) if tensor.init is None else 0
+
+
+def locate_values(item: object) -> int:
+    """Return the address of the first element of an array or tensor, or 0 for any other object."""
+    if isinstance(item, np.ndarray):
+        return int(item.ctypes.data) if item.size else 0
+    return locate_tensor(item) if isinstance(item, Tensor) and item.size else 0
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from mindspore import Parameter, Tensor
 
 from workers.common.messages.compact import compact
 from workers.compute.device.interface import get_target
-from workers.compute.device.restoring import alias_tensor, is_view, locate_tensor, using_memory
+from workers.compute.device.restoring import alias_tensor, is_view, locate_tensor, locate_values, using_memory
 from workers.compute.internals.graph_cache import Lookup, keeps_first_memory, list_jit_parameters
 
 
@@ -54,7 +54,7 @@ class Bindings:
     def find_initial_memory(self, others: Iterable[object]) -> dict[str, Tensor]:
         """Return the memory from the call's start that parameters have lost but all their graphs use, by key.
 
-        Memory that a tensor among `others` shares is left out, because that tensor would be restored as a copy.
+        Memory that an object among `others` shares is left out, because that object would be restored as a copy.
         """
         bound: dict[str, set[int]] = {}
         for key in self._addresses.keys() - self._unused_stale:
@@ -69,8 +69,12 @@ class Bindings:
         }
         if not found or not keeps_first_memory():
             return {}
-        used = {locate_tensor(item) for item in (*others, *self._parameters.values()) if isinstance(item, Tensor)}
+        used = set(map(locate_values, (*others, *self._parameters.values())))
         return {name: memory for name, memory in found.items() if not _contains_any(memory, used)}
+
+    def list_identities(self) -> set[int]:
+        """Return the ids of the parameters that the graphs use."""
+        return {id(item) for key in self._addresses for item in list_jit_parameters(key)}
 
     def alias_parameters(self, names: Collection[str]) -> dict[str, Tensor]:
         """Return the present memory of the parameters with these keys."""

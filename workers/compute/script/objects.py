@@ -111,7 +111,7 @@ def _read_values(tensor: ms.Tensor, baseline_address: int) -> Array | bytes:
         return b""
     values = to_array(tensor)
     has_moved = locate_tensor(tensor) != baseline_address
-    return values if has_moved else values.view(np.dtype(values.dtype, metadata={IN_PLACE: True}))
+    return values if has_moved else mark_in_place(values)
 
 
 def _write_values(tensor: ms.Tensor, values: Array) -> None:
@@ -120,6 +120,11 @@ def _write_values(tensor: ms.Tensor, values: Array) -> None:
         restore_view(tensor, values)
     else:
         restore_tensor(tensor, values, in_place=in_place)
+
+
+def mark_in_place(values: Array) -> Array:
+    """Return a tensor's values as a change that is written into its present memory."""
+    return values.view(np.dtype(values.dtype, metadata={IN_PLACE: True}))
 
 
 def is_marked_in_place(change: Any) -> bool:

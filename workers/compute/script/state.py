@@ -30,6 +30,7 @@ from workers.compute.internals.training_loop import (
     is_model_training,
     set_model_training,
 )
+from workers.compute.script.aliases import CallObjects
 from workers.compute.script.cells import to_array
 from workers.compute.script.compilations import (
     VARIABLES,
@@ -41,7 +42,7 @@ from workers.compute.script.compilations import (
     write_modes,
 )
 from workers.compute.script.constants import trace_compiled
-from workers.compute.script.objects import GLOBAL_RNGS, describe
+from workers.compute.script.objects import GLOBAL_RNGS
 from workers.compute.script.pipeline import Pipeline
 from workers.compute.script.rng import changed_rngs, read_rngs, write_rngs
 from workers.snapshot import nodes
@@ -60,8 +61,11 @@ class Saved(msgspec.Struct, frozen=True):
     phases: dict[str, str] = {}
     compilations: list[Compilation] | None = None
     """Release 0.5.0 and earlier did not record them."""
-    initial_memory: dict[str, bytes] = {}
-    """The values that `@jit` graphs use in place of parameters that `set_data` has replaced, by checkpoint key."""
+    initial_memory: dict[str, bytes] | None = None
+    """The values that `@jit` graphs use in place of parameters that `set_data` has replaced, by checkpoint key.
+
+    Release 0.6.0 and earlier did not record them.
+    """
 
 
 class CallState:
@@ -77,11 +81,10 @@ class CallState:
         self._bindings = compiler.bindings
         self._rngs = read_rngs()
         roots = roots | {"default_generator": default_generator, "op_seeds": get_operator_seeds()}
-        inspect = functools.partial(describe, checkpointed=checkpointed)
-        self._graph = ObjectGraph(roots, inspect)
+        self._graph = CallObjects(roots, checkpointed)
         names = list_names_in_code(self._graph, pipeline.graph.paths)
         if "train_dataset" in names:  # a callback takes the dataset from its RunContext
-            self._graph = ObjectGraph(roots | {"dataset": pipeline.data}, inspect)
+            self._graph = CallObjects(roots | {"dataset": pipeline.data}, checkpointed)
         self._shares_rngs = "random" in names and "random" in list_names_in_code(pipeline.graph)
         self._log = CompilationLog(self._graph, pipeline.graph.paths, compiler.cache)
         compiler.log = self._log
@@ -147,7 +150,7 @@ class CallState:
             created.append(item)
             return self._log.tensors.reduce(item)
 
-        delta = self._graph.capture(self._pipeline.graph.paths, reduce)
+        delta = self._graph.capture_with_aliases(self._pipeline.graph.paths, reduce)
         return delta, self._bindings.find_initial_memory(chain(created, self._graph.objects.values()))
 
     def prepare(self, data: bytes, *, is_own: bool, is_over: bool, is_exact: bool) -> tuple[Restore, str]:
@@ -157,17 +160,23 @@ class CallState:
         the ranks and the batches are the same, so that the call needs the same graphs.
         """
         saved = msgspec.msgpack.decode(data, type=Saved)
-        apply_delta = self._graph.prepare(saved.delta, with_pinned=is_own)
+        if saved.initial_memory is None:
+            apply_delta = self._graph.prepare_unmarked(
+                saved.delta, self._bindings.list_identities(), with_pinned=is_own
+            )
+        else:
+            apply_delta = self._graph.prepare_with_aliases(saved.delta, with_pinned=is_own)
+        initial_values = saved.initial_memory or {}
         is_logged = saved.compilations is not None
         compilations = (saved.compilations or []) if is_exact else []
         self._log.validate(compilations)
-        initial = self._bindings.alias_parameters(saved.initial_memory)  # before the restore gives them new memory
+        initial = self._bindings.alias_parameters(initial_values)  # before the restore gives them new memory
 
         def apply(skipped_rngs: Collection[str]) -> None:
             self._log.repeat(compilations, skipped_rngs)
             apply_delta()
             for key, memory in initial.items():
-                values = np.frombuffer(saved.initial_memory[key], to_array(memory).dtype)
+                values = np.frombuffer(initial_values[key], to_array(memory).dtype)
                 restore_tensor(memory, values.reshape(memory.shape))
             self._bindings.bind_repeated(initial)
             if is_exact and not is_logged:

@@ -782,6 +782,23 @@ def pynative_views():
     report(net, optimizer, seen=seen)
 
 
+def pynative_kept_aliases():
+    """A callback keeps the weights of step 1 without copying them, so on CPUs they follow the training."""
+    net, optimizer, model = build()
+    weight = net[0].weight
+    arrays = []
+    tensors = [weight.clone()]
+
+    def keep(params):
+        if params.cur_step_num == 1:
+            tensors[0].set_data(weight)
+            arrays.extend([weight.asnumpy(), weight.asnumpy()[1:, ::-2], weight.asnumpy().copy()])
+            tensors.extend([ms.Tensor(weight), ms.Parameter(weight.data), weight[1], weight.T, weight.clone()])
+
+    model.train(2, data(), [on(step_end=keep), Points()])
+    report(net, optimizer, arrays=[each.tolist() for each in arrays], tensors=[digest([each]) for each in tensors])
+
+
 class Translator(nn.Cell):
     """A sequence-to-sequence model with random teacher forcing."""
 
