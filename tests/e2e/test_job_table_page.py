@@ -6,10 +6,13 @@ import pytest
 from playwright.sync_api import expect
 
 from api.rest.routes.pages import WEB
+from service.control.state.job import Event
 from tests.e2e import test_team_pages
 from tests.e2e.test_team_pages import LOCALES, MARKUP, check_page
 from tests.unit.api.bench import SPEC
 from tests.unit.api.ended_jobs import end, list_ids, submit
+from tests.unit.api.test_elastic_scripts import PLAIN, start
+from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
 
 pytestmark = [pytest.mark.browser]
@@ -90,3 +93,14 @@ def test_pages_keep_the_order_and_the_selection(site):
     expect(page.locator("#notice")).to_contain_text("metrics.NAME")
     page.locator("#reset").click()
     expect(page.locator("#jobs tbody tr")).to_have_count(50)
+
+
+def test_the_bulk_pause_dialog_says_which_steps_a_script_loses(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        rerun = Event("RERUN", Reason.of("heard_resume_left_alone", why=Reason.of("heard_resume_sink")))
+        job = start(bench, PLAIN, rerun)
+        page = tabs.open(bench.operator, url)
+        page.goto(url)
+        page.locator(f"input[value={job}]").check()
+        page.get_by_role("button", name="Pause", exact=True).click()
+        expect(page.locator("#ask-text")).to_contain_text("steps 1 to 5 are lost")

@@ -3,6 +3,8 @@
 import { fill, words } from "./i18n.js";
 import { choose, confirm, el, explainError, once, request, TERMINAL } from "./muster.js";
 import { canChange } from "./caller.js";
+import { translateMessage } from "./messages.js";
+import { isPlainScript } from "./scripts.js";
 import { siteUrl } from "./urls.js";
 
 /** The selected jobs by id, including those on other pages. */
@@ -35,12 +37,28 @@ async function askNote(jobs) {
   return note === null ? null : edit({ note });
 }
 
+/** Return what a running script loses when it is stopped, or "". The job list omits `continuation`. */
+async function describeStop({ id, name }) {
+  try {
+    const job = await request(`/v1/jobs/${encodeURIComponent(id)}`);
+    return job.phase === "RUNNING" && job.continuation ? `${name}: ${translateMessage(job.continuation, job.continuation_parts)}` : "";
+  } catch (error) {
+    return `${name}: ${explainError(error)}`;
+  }
+}
+
+async function askPause(jobs) {
+  const scripts = jobs.filter((job) => isActive(job) && isPlainScript(job.spec));
+  const warnings = (await Promise.all(scripts.map(describeStop))).filter(Boolean);
+  return (await confirm([nameTargets(words.table_ask_pause, jobs), ...warnings].join("\n\n"))) && post("pause");
+}
+
 /** An action is offered if it `applies` to any selected job. `ask` resolves to its request, or to null if dismissed. */
 const ACTIONS = [
   { title: words.table_add_label, applies: () => true, ask: askNewLabel },
   { title: words.table_remove_label, applies: (job) => labelNames(job).length, ask: askRemovedLabel },
   { title: words.table_note, applies: () => true, ask: askNote },
-  { title: words.pause, applies: (job) => isActive(job) && !job.desired_paused, ask: confirmFirst(words.table_ask_pause, post("pause")) },
+  { title: words.pause, applies: (job) => isActive(job) && !job.desired_paused, ask: askPause },
   { title: words.resume, applies: (job) => isActive(job) && job.desired_paused, ask: () => post("resume") },
   { title: words.table_cancel, applies: isActive, ask: confirmFirst(words.table_ask_cancel, post("cancel")), className: "danger" },
   { title: words.delete, applies: (job) => !isActive(job), ask: confirmFirst(words.table_ask_delete, { method: "DELETE" }), className: "danger" },
