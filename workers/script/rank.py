@@ -44,7 +44,7 @@ from workers.script.rendezvous import Rendezvous
 from workers.script.start_checkpoint import load_start
 from workers.script.tokenizing import run_tokenization
 from workers.script.training import Stopped, Training
-from workers.script.workspace import guard_checkpoints, open_workspace
+from workers.script.workspace import guard_checkpoints, open_workspace, release_checkpoints
 from workers.snapshot.secret_references import SECRET_REFERENCES
 from workers.snapshot.streams import OPEN_STREAMS
 
@@ -225,8 +225,7 @@ def _run(
         return _fail(attempt.channel, failure)
     weights, checkpoint = training.finish()
     _finalize_script()
-    if attempt.keeper is not None:
-        attempt.keeper.finish()
+    release_checkpoints(attempt)
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
     return 0

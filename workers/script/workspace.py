@@ -12,6 +12,7 @@ from workers.common.storage.lineage import Seal, read_summaries
 from workers.common.storage.workspace import StoredWorkspace
 from workers.data.mirror import Mirror
 from workers.script.attempt import Attempt
+from workers.script.completion import wait_for_markers
 from workers.script.rank_environment import list_nodes
 from workers.script.snapshots import resume_folder
 from workers.snapshot.files import FileTracker
@@ -54,8 +55,21 @@ def guard_checkpoints(attempt: Attempt, files: FileTracker) -> None:
             attempt.record_text("note", reason)
 
     run = SavedFile("", attempt.plan.generation, attempt.rank, len(attempt.plan.members), 0, 0)
-    attempt.keeper = CheckpointKeeper(files, run, attempt, warn, lambda: _read_reached_step(attempt))
+    nodes = list_nodes(attempt.plan)
+    remote = {rank for rank, node in enumerate(nodes) if attempt.storage.is_remote and node != nodes[attempt.rank]}
+    attempt.keeper = CheckpointKeeper(files, run, attempt, warn, lambda: _read_reached_step(attempt), remote)
     sys.addaudithook(attempt.keeper.observe_event)
+
+
+def release_checkpoints(attempt: Attempt) -> None:
+    """Release the kept checkpoints that a finished script has passed, once other nodes have uploaded their files."""
+    if attempt.keeper is None:
+        return
+    if attempt.keeper.remote_ranks:
+        attempt.persist_files()
+        attempt.storage.put(attempt.name_marker("uploaded", attempt.rank), b"")
+        wait_for_markers(attempt, "uploaded")
+    attempt.keeper.finish()
 
 
 def _read_reached_step(attempt: Attempt) -> int:

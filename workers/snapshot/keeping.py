@@ -13,7 +13,7 @@ import stat
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -55,7 +55,10 @@ class CheckpointKeeper:
         progress: Progress,
         warn: Callable[[Reason], None],
         read_reached_step: Callable[[], int],
+        remote_ranks: Collection[int] = (),
     ) -> None:
+        self.remote_ranks = remote_ranks
+        """The ranks that save to another node's copy of the working directory."""
         self._files = files
         self._workdir = files.workdir
         self._run = run
@@ -292,7 +295,14 @@ class CheckpointKeeper:
             furthest = max(self._unreleased, key=lambda save: (save.step, save.ordinal))
             self._unreleased.clear()
             self._report_lost()
-            self._drop([earlier for earlier in self._ahead if earlier.is_passed_by(furthest)])
+            self._drop([each for each in self._ahead if each.is_passed_by(furthest) and self._is_local(each)])
+
+    def _is_local(self, save: SavedFile) -> bool:
+        """Return whether this node saves the replacement, so that one upload has both it and the release.
+
+        Rank 0 stands in for the ranks that no longer exist.
+        """
+        return (save.rank if save.rank < self._run.ranks else 0) not in self.remote_ranks
 
     def _drop(self, passed: Sequence[SavedFile]) -> None:
         dropped = set(passed)

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from workers.common.messages.reason import kind_of
+from workers.script.workspace import release_checkpoints
 from workers.snapshot.files import FileTracker, read_stamp
 from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
 from workers.snapshot.saves import SavedFile
@@ -29,13 +30,13 @@ def install_hook():
 class Run:
     """One rank of one generation of a script that calls Model.train."""
 
-    def __init__(self, generation, rank=0, ranks=1, entered=0):
+    def __init__(self, generation, rank=0, ranks=1, entered=0, remote=()):
         OBSERVERS.clear()
         self.warnings = []
         self.progress = SimpleNamespace(step=entered, entered=entered, has_hooks=True, has_begun_training=True)
         self.files = FileTracker(Path(), Path("../resume"), rank)
         run = SavedFile("", generation, rank, ranks, 0, 0)
-        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append, lambda: 30)
+        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append, lambda: 30, remote)
         OBSERVERS.append(self.keeper.observe_event)
 
     def save(self, step, *names):
@@ -302,3 +303,30 @@ def test_a_run_that_wakes_after_its_successor_has_trained_is_killed_before_it_wr
         suspended.save(22, "last.ckpt")
     OBSERVERS.clear()
     assert Path("last.ckpt").read_text() == "45"
+
+
+@pytest.mark.parametrize(
+    ("saver", "rank", "is_released"),
+    [(0, 0, True), (0, 1, False), (1, 0, False), (1, 1, True), (2, 0, True), (2, 1, False)],
+)
+def test_only_the_node_that_uploads_the_replacement_releases_a_file(saver, rank, is_released):
+    Run(1, rank=saver, ranks=3).save(30, "shard.ckpt")
+    rerun = Run(2, rank=rank, ranks=2, remote={1 - rank})
+    Path("shard.ckpt").unlink()
+    rerun.save(60, "own.ckpt")
+    assert read_kept() == ({} if is_released else {"generation-1/shard.ckpt": "30"})
+
+
+def test_a_finished_node_releases_nothing_until_every_node_has_uploaded():
+    Run(1, ranks=2).save(30, "shard.ckpt")
+    rerun = Run(2, rank=1, ranks=2, remote={0})
+    Path("shard.ckpt").unlink()
+    rerun.save(60, "own.ckpt")
+    attempt = Mock(keeper=rerun.keeper, rank=1, plan=SimpleNamespace(members=(0, 1)))
+    attempt.name_marker = lambda _, rank: rank
+    kept_at_marker = {}
+    attempt.storage.read = lambda rank: kept_at_marker.setdefault(rank, read_kept())
+    attempt.storage.put.side_effect = lambda *_: attempt.persist_files.assert_called_once()
+    release_checkpoints(attempt)
+    attempt.storage.put.assert_called_once_with(1, b"")
+    assert (kept_at_marker[0], read_kept()) == ({"generation-1/shard.ckpt": "30"}, {})
