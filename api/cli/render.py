@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from api.responses import TERMINAL_PHASES
-from workers.common.jobfolder.command import is_tokenizing
+from workers.common.jobfolder.command import is_plain_script, is_tokenizing
 from workers.common.messages.reason import Reason, abridge, error_code
 from workers.common.spec.errors import format_errors
 
@@ -393,11 +393,16 @@ def describe_interrupted_jobs(jobs: list[Json] | None) -> str:
     unfinished = [job for job in jobs if job["desired_run"] != "cancel"]
     paused = [job for job in unfinished if job["desired_paused"]]
     active = [job for job in unfinished if not job["desired_paused"]]
+    scripts = [job for job in active if is_plain_script(job["spec"]) and not is_tokenizing(job["spec"]["script"])]
+    others = [job for job in active if job not in scripts]
     lines = []
-    if active:
-        count, each = ("1 job waits", "") if len(active) == 1 else (f"{len(active)} jobs wait", "each ")
-        how = f"{each}to resume from its latest checkpoint, if any"
-        lines.append(f"{count} for the next `muster up`, {how}: {list_jobs(active)}")
+    for group, how in (
+        (others, "to resume from its latest checkpoint, if any"),
+        (scripts, "to restart its script, possibly from step 0 (`muster events JOB` then says where)"),
+    ):
+        if group:
+            count, each = ("1 job waits", "") if len(group) == 1 else (f"{len(group)} jobs wait", "each ")
+            lines.append(f"{count} for the next `muster up`, {each}{how}: {list_jobs(group)}")
     if paused:
         lines.append(f"paused until `muster resume`: {list_jobs(paused)}")
     return "\n".join(lines)

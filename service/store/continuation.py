@@ -28,8 +28,10 @@ MAX_DECISIONS = 16
 """A run reports a few decisions, so these span the latest runs."""
 OF: sa.BindParameter[str] = sa.bindparam("of")
 JOB = sa.select(t.jobs, TROUBLE_PARTS).where(t.jobs.c.id == OF)
+IS_SAVER = (t.generations.c.job == t.checkpoints.c.job) & (t.generations.c.number == t.checkpoints.c.generation)
 LATEST_CHECKPOINT = (
-    sa.select(t.checkpoints.c.step, t.checkpoints.c.at)
+    sa.select(t.checkpoints.c.step, t.checkpoints.c.at, t.generations.c.hosts)
+    .outerjoin_from(t.checkpoints, t.generations, IS_SAVER)
     .where(t.checkpoints.c.job == OF, ~t.checkpoints.c.is_deleted, ~t.checkpoints.c.is_damaged)
     .order_by(t.checkpoints.c.number.desc())
     .limit(1)
@@ -76,7 +78,7 @@ def derive_continuation(connection: Connection, job: Job) -> Continuation:
     parameters = {"of": job.id}
     spec = job.spec
     latest = connection.execute(LATEST_CHECKPOINT, parameters).one_or_none()
-    checkpoint = None if latest is None else LatestCheckpoint(*latest)
+    checkpoint = None if latest is None else LatestCheckpoint(latest.step, latest.at, len(latest.hosts or ()) or None)
     if not spec.is_plain_script:
         return find_continuation(spec, job.step, checkpoint)
     events = connection.execute(DECISIONS, parameters).mappings()

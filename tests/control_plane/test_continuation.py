@@ -27,6 +27,7 @@ def test_each_pause_says_where_the_script_continues(service, decision, paused, c
     # A fake rank takes its number of steps from its work, which has none for a script.
     monkeypatch.setattr("service.controller.reconciler.work_of", lambda *given: replace(work_of(*given), steps=1000))
     script = {"name": "job", "bundle": DIGEST, "script": "train.py", "checkpoint": {"every_steps": 2}}
+    script["ranks"] = {"max": 2}
     service.back.requests.submit("job", JobSpec.model_validate(script), service.now)
     await_phase(service, "RUNNING")
     with service.engine.begin() as connection:
@@ -42,6 +43,7 @@ def test_each_pause_says_where_the_script_continues(service, decision, paused, c
         events = [row for row in service.read_rows(t.events) if row.kind == "CONTINUATION"]
         assert (len(events), events[-1].text) == (count, status["continuation"])
         assert continues in kinds_in(Reason("", status["continuation_parts"]))
+        assert ("growth_may_rerun" in kinds_in(Reason("", status["continuation_parts"]))) == (decision is RESUMABLE)
         assert status["reason_parts"]["kind"] == paused
         regrouped = {row.text_parts["kind"] for row in service.read_rows(t.events) if row.kind == "REGROUPED"}
         assert regrouped == {"script_stopping"}

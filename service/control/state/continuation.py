@@ -42,6 +42,8 @@ class LatestCheckpoint:
 
     step: int
     recorded_at: datetime
+    ranks: int | None = None
+    """The number of ranks that saved it, if that is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ class Continuation:
     """Whether the script has not yet shown if Muster can resume it."""
     may_be_refused: bool = False
     """Whether the restarted script is rerun after all if it differs from the one that the checkpoint describes."""
+    may_rerun_on_growth: bool = False
+    """Whether more ranks may rerun the script: a single rank does not show if it creates a process group."""
     why: Reason = NOTHING
     """The cause of a rerun."""
     remedy: Reason = NOTHING
@@ -109,6 +113,8 @@ class Continuation:
             start = Reason.of("unless_script_differs", start=start)
         elif self.is_script and self.source is not Source.SCRIPT:  # Muster does not see every save and load
             start = Reason.of("unless_own_checkpoint", start=start)
+        if self.may_rerun_on_growth:
+            start = Reason.all([start, Reason.of("growth_may_rerun")])
         if self.why:
             start = Reason.of("rerun_because", start=start, why=self.why)
         return Reason.all([start, self.remedy]) if self.remedy else start
@@ -129,6 +135,8 @@ class Continuation:
         """Say what a training job loses if it saves and stops now, or return an empty message if it loses nothing."""
         if self.is_rerun:
             return Reason.of("after_stop", continuation=self.describe())
+        if self.may_rerun_on_growth:
+            return Reason.of("growth_may_rerun")
         return Reason.of("stop_undecided") if self.is_undecided else NOTHING
 
 
@@ -152,7 +160,15 @@ def find_continuation(
         # With `resume: muster`, a script reports every cause of a rerun when it starts to train.
         is_undecided = not decisions and checkpoint is None and spec.resume == "auto"
         may_be_refused = checkpoint is not None and spec.resume == "auto" and spec.start_from is None
-        return replace(resumed, is_script=True, is_undecided=is_undecided, may_be_refused=may_be_refused)
+        is_custom_loop = bool(decisions) and kind_of(decisions[0].text) == "heard_resume_custom_loop"  # needs no group
+        may_grow_from_one = checkpoint is not None and checkpoint.ranks == 1 and spec.max_ranks > 1
+        return replace(
+            resumed,
+            is_script=True,
+            is_undecided=is_undecided,
+            may_be_refused=may_be_refused,
+            may_rerun_on_growth=may_be_refused and may_grow_from_one and not is_custom_loop,
+        )
     text = Reason.of("heard_resume_requested") if rerun is None else rerun.text
     resumes_itself = _resumes_itself(spec, text, starts)
     is_stuck = "own_checkpoint_unchanged" in kinds_in(text)

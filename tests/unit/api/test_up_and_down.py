@@ -25,7 +25,7 @@ from tests.unit.api.bench import Bench, Json
 
 
 def job(name: str, **changes: Any) -> Json:
-    return {"name": name, "id": f"{name}1", "desired_paused": False, "desired_run": "run"} | changes
+    return {"name": name, "id": f"{name}1", "desired_paused": False, "spec": {}, "desired_run": "run"} | changes
 
 
 @pytest.mark.parametrize(
@@ -36,6 +36,7 @@ def job(name: str, **changes: Any) -> Json:
         ([job("a")], ["1 job waits for the next `muster up`", "latest checkpoint", "a (a1)"]),
         ([job("a"), job("b", desired_paused=True)], ["1 job waits", "paused until `muster resume`: b (b1)"]),
         ([job(name) for name in "abcdefg"], ["7 jobs wait", "d (d1), e (e1) and 2 more"]),
+        ([job("a"), job("b", spec={"script": ["train.py"]})], ["if any: a (a1)\n", "possibly from step 0"]),
         (None, ["the API did not respond"]),
     ],
 )

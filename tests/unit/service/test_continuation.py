@@ -8,6 +8,7 @@ from tests.messages import has_code
 from tests.unit.service.test_scripts import script
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import Reason, kind_of, kinds_in
+from workers.common.spec.model import Ranks
 
 SAVED = LatestCheckpoint(40, at(10))
 
@@ -116,3 +117,15 @@ def test_a_program_continues_from_its_latest_checkpoint():
     assert has_code(find_continuation(spec, 45, SAVED).describe(), "loses_steps", first=41, last=45)
     assert find_continuation(spec, 40, SAVED).describe() == Reason.of("continues_from_checkpoint", step=40)
     assert find_continuation(spec, 45, None).keeps_progress is False
+
+
+@pytest.mark.parametrize(
+    ("savers", "most", "resume", "warns"),
+    [(1, 2, "auto", True), (1, 1, "auto", False), (2, 4, "auto", False), (1, 2, "muster", False)],
+)
+def test_growth_from_one_rank_may_rerun_a_script(savers, most, resume, warns):
+    spec = script().model_copy(update={"ranks": Ranks(max=most), "resume": resume, "shards": None})
+    found = find_continuation(spec, 40, LatestCheckpoint(40, at(10), savers), [RESUMES])
+    custom_loop = ResumeDecision(False, Reason.of("heard_resume_custom_loop"), at(1))
+    assert not find_continuation(spec, 40, LatestCheckpoint(40, at(10), savers), [custom_loop]).describe_stop()
+    assert ["growth_may_rerun" in kinds_in(text) for text in (found.describe(), found.describe_stop())] == [warns] * 2
