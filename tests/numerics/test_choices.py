@@ -124,6 +124,14 @@ def test_a_suspect_block_keeps_its_graph_for_the_calls_that_it_computes_correctl
     assert one == two != eager
 
 
+@pytest.mark.parametrize(("block", "first"), [("scaling", [7, 2]), ("shifting", [7, 7])], ids=["scaling", "shifting"])
+def test_a_suspect_block_is_correct_for_a_later_shape(tmp_path, block, first):
+    """`scaling` takes the length as an integer, and is then wrong by less than 2%. `shifting` changes its input."""
+    changes = {"params": {"lengths": first * 8 + [6, 5] * 4, "block": block}, "conformance": "off"}
+    runs = (train(PADDED, 1, tmp_path / mode, **changes, execution=mode) for mode in ("blocks", "eager"))
+    assert len({run.result.weights_sha256 for run in runs}) == 1
+
+
 @pytest.mark.parametrize("error", [MemoryError(), OSError(errno.ENOMEM, ""), RuntimeError("std::bad_alloc")])
 def test_a_trial_that_runs_out_of_host_memory_makes_no_choice(error):
     assert run_trial(Mock(side_effect=RuntimeError("index out of range"))) is None

@@ -23,6 +23,7 @@ from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import (
     DeviceArray,
     Value,
+    are_equal,
     digest_arrays,
     is_floating,
     make_tensor,
@@ -114,10 +115,12 @@ class CompiledBlock:
             tape.record(tensors, outputs, pairs, lambda: self._bound(sources))
         return outputs, self._output_tree
 
-    def sample_outputs(self, block: Block, inputs: Sequence[Variable]) -> list[Array]:
-        """Run the forward pass with the weights of `block`, outside any tape, and return samples of its outputs."""
+    def sample_outputs(self, block: Block, inputs: Sequence[Variable]) -> tuple[list[Array], bool]:
+        """Run the forward pass of `block` outside any tape. Return output samples, and whether it keeps its inputs."""
+        copies = copy_inputs(inputs)
         with self._bound(self.select_parameters(block)):
-            return sample_outputs(self._graph(*(item.make_leaf() for item in inputs), self._marker))
+            outputs = sample_outputs(self._graph(*(item.make_leaf() for item in copies), self._marker))
+        return outputs, all(are_equal(copy.array, item.array) for copy, item in zip(copies, inputs, strict=True))
 
     @contextmanager
     def _bound(self, sources: Sequence[Parameter]) -> Iterator[None]:
@@ -191,6 +194,11 @@ class CompiledBlock:
         refuse_random(what, proto + (branches or b""), template.cells[:1])
         refuse_hidden(what, proto, known)
         return graph
+
+
+def copy_inputs(inputs: Sequence[Variable]) -> list[Variable]:
+    """Return the inputs of a discarded run. An operator such as `add_` would change those of the real one."""
+    return [Variable(item.array.copy(), item.requires_grad) for item in inputs]
 
 
 @contextmanager

@@ -38,6 +38,8 @@ MAX_DIFFERENCE = 0.02
 """Relative to an output's norm. Far above rounding errors, because ranks compile on different samples."""
 MAX_HALF_DIFFERENCE = 0.2
 """The same limit under mixed precision."""
+STRICT_FACTOR = 0.01
+"""Lowers these limits for a block that is known to give other results when compiled."""
 MASK_MAGNITUDE = 1e4
 """Masks fill in -inf, or a finite value of at least this magnitude."""
 INTERNAL_NAME = re.compile(r" (?:object at 0x|\d+_)")
@@ -103,9 +105,11 @@ def sample_outputs(tensors: Iterable[Tensor]) -> list[Array]:
     return [array.flat[:: (array.size // SAMPLED_ELEMENTS) | 1].astype(np.complex128) for array in arrays]
 
 
-def compare_outputs(trial: PythonRun, compiled: Sequence[Array]) -> Reason:
+def compare_outputs(trial: PythonRun, compiled: Sequence[Array], *, is_strict: bool = False) -> Reason:
     """Return the reason if a graph does not compute what Python did. It ignores rounding errors."""
     limit = MAX_HALF_DIFFERENCE if autograd.is_autocasting() else MAX_DIFFERENCE
+    if is_strict:
+        limit *= STRICT_FACTOR
     if trial.outputs is None or len(trial.outputs) != len(compiled):  # graphs return only built-in containers
         return NOTHING
     for python, graph in zip(trial.outputs, compiled, strict=True):

@@ -15,11 +15,11 @@ from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, apply_additions, take_appends
-from workers.compute.blocks.compiled import CompiledBlock
+from workers.compute.blocks.compiled import CompiledBlock, copy_inputs
 from workers.compute.blocks.custom_gradients import separating_calls
 from workers.compute.blocks.differentiation import calling_custom_gradients, make_input, running_eagerly
 from workers.compute.blocks.fallback import (
@@ -85,8 +85,8 @@ class BlockNetwork:
     """False in eager mode."""
     graphs: dict[tuple[Hashable, ...], CompiledBlock | Reason] = field(default_factory=dict)
     """For each result of `describe_call`, its graph or the reason why it runs as Python."""
-    suspects: set[Hashable] = field(default_factory=set)
-    """The kinds of blocks, with the structure of their arguments, whose every call is compared with Python."""
+    suspects: dict[Hashable, set[str]] = field(default_factory=dict)
+    """For each result of `_omit_shapes` whose every call is compared with Python, the codes of the reasons."""
     startup_keys: set[Hashable] = field(default_factory=set)
     """The keys of `graphs` for which all ranks have had the same first inputs."""
     is_starting: bool = False
@@ -387,8 +387,9 @@ class ForwardPass:
         key = (*self.describe_call(block, inputs, tree, changes), records, self._is_loss(block))
         graph = self.blocks.graphs.get(key)
         if graph is None:
-            return self._create_graph(block, inputs, tree, key, records)
-        if isinstance(graph, CompiledBlock) and key[:2] in self.blocks.suspects:
+            created = self._create_graph(block, inputs, tree, key, records)
+            graph = self.blocks.graphs.get(key, created)  # a rank's first call is checked like its later ones
+        if isinstance(graph, CompiledBlock) and self.blocks.suspects and _omit_shapes(key) in self.blocks.suspects:
             return self._check_call(block, inputs, tree, key, graph) or graph
         return graph
 
@@ -400,7 +401,9 @@ class ForwardPass:
         self.batch.report(Activity.COMPILE)
         self._write_keys()  # the trial and the first runs copy them
         trial = self._run_trial(block, inputs, tree)
-        graph = trial.reason or self._compile_separated(block, inputs, tree, records, trial)
+        # The trace is discarded too, and its check of determinism refuses a graph that changes its inputs.
+        examples = inputs if blocks.is_starting else copy_inputs(inputs)
+        graph = trial.reason or self._compile_separated(block, examples, tree, records, trial)
         if isinstance(graph, CompiledBlock):
             graph.assigned = trial.assigned
             blocks.graphs[key] = graph
@@ -415,10 +418,12 @@ class ForwardPass:
 
     def _suspect_kind(self, block: Block, key: tuple[Hashable, ...], reason: Reason) -> None:
         """Check all further calls of a block's kind, and warn once if graphs of other shapes have run unchecked."""
-        others = (graph for other, graph in self.blocks.graphs.items() if other != key and other[:2] == key[:2])
-        if key[:2] not in self.blocks.suspects and any(isinstance(graph, CompiledBlock) for graph in others):
+        kind = _omit_shapes(key)
+        others = (graph for other, graph in self.blocks.graphs.items() if other != key and _omit_shapes(other) == kind)
+        has_trained_unchecked = not self.blocks.is_starting and kind not in self.blocks.suspects
+        if has_trained_unchecked and any(isinstance(graph, CompiledBlock) for graph in others):
             self.blocks.warnings.append(Reason.of("blocks_partly_compiled", block=block.path, reason=reason))
-        self.blocks.suspects.add(key[:2])
+        self.blocks.suspects.setdefault(kind, set()).add(kind_of(reason))
 
     def _check_call(
         self, block: Block, inputs: Sequence[Variable], tree: Tree, key: tuple[Hashable, ...], graph: CompiledBlock
@@ -427,10 +432,15 @@ class ForwardPass:
         self._write_keys()
         trial = self._run_trial(block, inputs, tree)
         # A reason may be harmless. For a shape that all ranks have compiled, only other results justify a new hash.
-        if trial.reason and key not in self.blocks.startup_keys:
+        is_later = not self.blocks.is_starting and key not in self.blocks.startup_keys
+        if trial.reason and is_later:
             return trial.reason
         with copying_parameters(self._list_written()), autograd.recording(graph.records):
-            return compare_outputs(trial, graph.sample_outputs(block, inputs))
+            outputs, keeps_inputs = graph.sample_outputs(block, inputs)
+        if is_later and not keeps_inputs:
+            return Reason.of("python_argument")
+        is_strict = is_later and "python_differs" in self.blocks.suspects[_omit_shapes(key)]
+        return compare_outputs(trial, outputs, is_strict=is_strict)
 
     def _list_written(self) -> list[Parameter]:
         store = self.blocks.store
@@ -559,6 +569,12 @@ class ForwardPass:
     def _write_keys(self) -> None:
         while self._unwritten_keys:
             _write_key(*self._unwritten_keys.popitem())
+
+
+def _omit_shapes(key: tuple[Any, ...]) -> Hashable:
+    """Return the part of a graph's key that a block's calls share for all input shapes."""
+    kind, tree = key[:2]
+    return kind, tree.omit_numbers()
 
 
 def _write_key(cell: Hashing, key: int) -> None:

@@ -36,6 +36,14 @@ class Tree:
             return repr(self.keys if self.is_plain else self.kind).encode()
         return b"(%b)" % b",".join(child.encode() for child in self.children)
 
+    def omit_numbers(self) -> "Tree":
+        """Return the structure without its integers and floats, which often follow the input shape."""
+        if self.children is None:
+            return Tree(self.kind) if self.kind in (int, float) else self
+        children = tuple(child.omit_numbers() for child in self.children)
+        is_numeric = self.kind in (tuple, list) and all(child.kind in (int, float) for child in children)
+        return Tree(self.kind, () if is_numeric else children, self.keys)
+
     def list_objects(self) -> list[Any]:
         """Return the constants that may have mutable state."""
         if self.children is None:
