@@ -67,6 +67,16 @@ def test_stock_layers_allocate_nothing():
     assert [item.name for item in network.get_parameters() if not is_deferred(item)] == []
     assert not is_deferred(nn.Dense(3, 4).weight)
 
+    with defer_initialization():  # a graph allocates the parameters that it uses
+        layer = nn.Dense(3, 2, weight_init="ones", has_bias=False)
+
+        @ms.jit
+        def score(inputs):
+            return layer(inputs).sum()
+
+        assert float(score(ops.ones((1, 3)))) == 6
+    assert (capture(layer)(layer.weight) == 1).all()
+
 
 @pytest.mark.parametrize("is_read", [False, True])
 def test_copies_equal_their_original(is_read):

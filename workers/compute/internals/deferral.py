@@ -19,6 +19,7 @@ from mindspore.common.initializer import Initializer
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.compute.internals.cells import sharing_load_operator
+from workers.compute.internals.graph_cache import get_jit_executor, list_jit_parameters
 from workers.compute.internals.training_loop import wait_for_operators
 from workers.numerics.state import Array
 
@@ -116,6 +117,7 @@ def _list_patches() -> Iterator[tuple[type, str, Any]]:
         yield owner, name, _allocate_arguments(getattr(owner, name))
     yield Tensor, "__init__", _allocate_arguments(Tensor.__init__, first=1)
     yield concrete, "assign_value", _drop_initializer(concrete.assign_value)
+    yield get_jit_executor(), "compile", _allocate_compiled(get_jit_executor().compile)
     data = concrete.data
     if hasattr(data, "__set__"):
         yield concrete, "data", property(_allocate_arguments(data.__get__), _drop_initializer(data.__set__))
@@ -156,6 +158,18 @@ def _allocate_arguments(method: Method, first: int = 0) -> Method:
             if isinstance(value, Parameter) and is_deferred(value):
                 value.init_data()
         return method(*args, **kwargs)
+
+    return run
+
+
+def _allocate_compiled(compile_graph: Method) -> Method:
+    """A `@jit` graph would give a deferred parameter zeros, which the job would take for its initial values."""
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        key = compile_graph(*args, **kwargs)
+        for parameter in filter(is_deferred, list_jit_parameters(key)):
+            parameter.init_data()
+        return key
 
     return run
 

@@ -142,6 +142,11 @@ def _is_observed() -> bool:
     return threading.get_ident() == threading.main_thread().ident and not _is_probing.is_set()
 
 
+def get_jit_executor() -> Any:
+    """Return the class whose `compile` method returns the key of a `@jit` function's graph."""
+    return _jit_executor
+
+
 def list_jit_parameters(key: str) -> list[ms.Parameter]:
     """Return the parameters that a `@jit` function's graph uses, or none if the graph has been deleted."""
     compilers = (getattr(_c_expression, name).get_instance() for name in COMPILERS if hasattr(_c_expression, name))
