@@ -24,10 +24,10 @@ OUTAGE = Reason.of("checkpoints_delayed", why=Reason.of("storage_slow"))
 class Job:
     """A job on the fake cluster that has trained for 100 s."""
 
-    def __init__(self, run, ranks, **fields):
+    def __init__(self, run, ranks, min_ranks=1, **fields):
         self.run = run
         self.queries = Queries(run.engine, run.engine)
-        wanted = spec(ranks={"initial": ranks, "min": 1, "max": ranks}, steps=1_000_000, **fields)
+        wanted = spec(ranks={"initial": ranks, "min": min_ranks, "max": ranks}, steps=1_000_000, **fields)
         RequestStore(run.engine).submit("mine", wanted, run.now)
         advance_until(run, "RUNNING")
         run.advance(10, seconds=10)
@@ -154,6 +154,35 @@ def test_idle_ranks_delay_a_shutdown_only_for_the_stop_timeout(run, states, monk
     run.advance(10, seconds=5)
     assert run.controller.reconciler.has_ranks == (states == ["busy"])
     assert job.queries.generations("mine")[0]["outcome"] != "HANG"
+
+
+def test_a_stall_keeps_counting_after_a_backward_clock_jump(run):
+    job = Job(run, 2)
+    run.advance(seconds=86400)
+    job.block("idle", "idle")
+    run.now -= timedelta(hours=1)
+    run.advance(11, seconds=10)
+    job.report()
+    assert job.read()["stalled_seconds"] == pytest.approx(101, abs=2)
+
+
+@pytest.mark.parametrize("ending", ["capacity returns", "survivor dies"])
+def test_the_time_for_which_a_job_was_parked_stays_in_the_goodput(run, ending):
+    job = Job(run, 4, min_ranks=4, checkpoint={"every_steps": 1})
+    run.world.lose_node("a")
+    run.advance(3)
+    run.advance(10, seconds=10)
+    assert job.read()["phase"] == "REGROUPING"
+    parked_seconds = job.read()["stalled_seconds"]
+    assert parked_seconds == pytest.approx(100, abs=5)
+    if ending == "survivor dies":
+        run.world.lose_node("b")
+        run.advance(10)
+        assert job.read()["phase"] in ("DRAINING", "WAITING")
+        assert job.read()["stalled_seconds"] > parked_seconds
+    run.world.return_nodes()
+    advance_until(run, "RUNNING")
+    assert job.read()["stalled_seconds"] > parked_seconds
 
 
 def restart_controller(run):

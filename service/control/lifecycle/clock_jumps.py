@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from service.control.lifecycle.draft import Draft
+from service.control.state.idle_time import Moment, get_time, set_time
 from service.control.state.job import Generation, Host, Job
 
 Row = TypeVar("Row", Job, Generation, Host)
@@ -38,4 +39,9 @@ def clamp_row(now: datetime, row: Row) -> Row:
     ahead: dict[str, Any] = {
         name: now for name in TIMESTAMP_FIELDS if (when := getattr(row, name, None)) is not None and when > now
     }
-    return replace(row, **ahead) if ahead else row
+    row = replace(row, **ahead) if ahead else row
+    if isinstance(row, Generation):
+        for moment in Moment:
+            if (when := get_time(row, moment)) is not None and when > now:
+                row = set_time(row, moment, now)
+    return row

@@ -72,7 +72,7 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime, kept_s
         end = shutdown
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
-    if (stalled_since := last.ended_at or last.parked_at or min(planned, default=None)) is not None:
+    if (stalled_since := last.parked_at or last.ended_at or min(planned, default=None)) is not None:
         stalled += _subtract_stall(last, until, stalled_since, end)
     elapsed = (end - lived[0].live_at).total_seconds() - excluded
     goodput = None if elapsed <= 0 else kept_share * min(1.0, max(0.0, 1 - (stalled + redone_seconds) / elapsed))
@@ -177,6 +177,7 @@ def _split_gap(before: Generation, after: Generation, shutdowns: Sequence[dateti
     since = before.ended_at or resumed
     if after.is_in_place:
         since = resumed - timedelta(seconds=_sum_seconds(after, STALL))
+    since = min(since, before.parked_at or since)
     end = _find_shutdown(shutdowns, before, resumed) or resumed
     return _subtract_stall(before, resumed, since, end), (resumed - end).total_seconds()
 

@@ -7,6 +7,7 @@ from service.control.decide import decide
 from service.control.health.nodes import QUARANTINE, QUARANTINE_DURATION, Cordon, apply_cordons
 from service.control.lifecycle.clock_jumps import clamp_row
 from service.control.scheduling.claims import Offer
+from service.control.state.idle_time import Moment, get_time, set_time
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Node, Seen
 from tests.builders import NOW, at, generation, host, job, live, report
@@ -18,6 +19,13 @@ def test_future_timestamps_are_clamped() -> None:
     before = live(planned_at=NOW + HOUR, live_at=NOW + 2 * HOUR)
     after = clamp_row(NOW, before)
     assert (after.planned_at, after.live_at, after.ended_at) == (NOW, NOW, None)
+
+
+def test_future_stalls_and_shutdowns_are_clamped() -> None:
+    for moment in Moment:
+        for planned_at in (NOW - HOUR, NOW + HOUR):
+            before = set_time(live(planned_at=planned_at), moment, NOW + 2 * HOUR)
+            assert get_time(clamp_row(NOW, before), moment) == NOW
 
 
 def test_the_start_of_a_standby_timeout_is_clamped() -> None:
