@@ -1,5 +1,7 @@
 """An evaluation's `metrics` equal `Model.eval` on the exported weights, in every layout and across failures."""
 
+from unittest.mock import MagicMock
+
 import mindspore as ms
 import mindspore.dataset as ds
 import numpy as np
@@ -16,7 +18,9 @@ from tests.programs.monitored import scored
 from workers.common.local_spec import LocalFailed
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
-from workers.common.wire.activity import Activity
+from workers.common.wire.activity import Activity, ActivityPage, read_page
+from workers.compute.engine.passes import PassRunner
+from workers.rank_hooks import RankHooks
 from workers.weights.reading import read_weights
 
 pytestmark = [pytest.mark.mindspore]
@@ -130,3 +134,19 @@ def test_a_network_that_evaluates_without_a_loss_is_told_how_to_omit_it(tmp_path
     params = {"form": "detector", "names": ["loss"]}
     with pytest.raises(LocalFailed, match=f"{pattern('refused_loss_shape')}.*{pattern('advice_no_loss')}"):
         train(MONITORED, 1, tmp_path, program="scored:build", execution=execution, params=params)
+
+
+def test_each_evaluation_batch_publishes_progress(tmp_path):
+    executor = MagicMock()
+    executor.model.mesh.virtual_stages = [0]
+    executor.model.mesh.stage_count = 1
+    executor.evaluate.return_value = np.zeros(2)
+    runner = PassRunner(executor, MagicMock(can_prefetch=False), MagicMock(), RankHooks(1), 0.0, MagicMock())
+    runner.pipe = MagicMock(is_open=False)
+    page = ActivityPage(tmp_path / "phase")
+    runner.enter(MagicMock(), MagicMock(), page)
+    page.enter(Activity.EVALUATE, 7)
+    for number in range(2):
+        *_, progress = read_page(tmp_path / "phase")
+        runner.evaluate([np.zeros(3)], number)
+        assert read_page(tmp_path / "phase") == (Activity.EVALUATE, 7, progress + 1)
