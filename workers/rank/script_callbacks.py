@@ -19,7 +19,8 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.elastic.adoption import HISTORY, HISTORY_STEPS, AdoptedScript, adopt_script
-from workers.compute.elastic.objects import CallbackObjects, TrainingObjects, keep_memory
+from workers.compute.elastic.objects import CallbackObjects, keep_memory
+from workers.compute.elastic.training_objects import TrainingObjects
 from workers.data.mirror import Mirror
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.records import NO_RECORDS
