@@ -20,6 +20,7 @@ from workers.common.storage.lineage import (
     find_last_stored,
     folder,
     give_up,
+    read_manifest,
     read_summaries,
     retired_key,
     seal,
@@ -28,6 +29,7 @@ from workers.common.storage.lineage import (
 )
 from workers.common.storage.verifying import FileCheck, check_files
 from workers.common.storage.workspace import StoredWorkspace
+from workers.common.storage.workspace_versions import has_version
 
 MAX_UNVERIFIED_GAP = 1000
 """The furthest that a reported lineage number may be above the previous one. Each number between needs a request."""
@@ -49,25 +51,37 @@ def describe_missing_files(stores: Stores, snapshot: Snapshot) -> Reason:
     known = {number: CheckpointRow(number, entry.step, False, False) for number, entry in stored.items()}
     known |= {row.number: row for row in rows}
     wanted = [row for row in known.values() if not row.is_deleted and row.number not in voided]
-    if missing := _select_awaited([*_check_needed(storage, job.id, wanted, stored)], is_waiting=job.lacks_files):
+    checks = [*_check_needed(storage, job.id, wanted, stored)]
+    if missing := _select_awaited(checks, is_waiting=job.lacks_files):
         steps = abridge([str(step) for step in missing])
         files = abridge([*dict.fromkeys(name for names in missing.values() for name in names)], limit=3)
         return Reason.of("checkpoints_missing", steps=steps, storage=stores.storage_name, files=files)
     # Neither a branch's first checkpoint nor a script's own checkpoints have a row.
     lacks_source = job.spec.start_from is not None and not stored
     lacks_workspace = job.spec.is_plain_script and _has_trained(snapshot) and not (rows or entries)
+    if job.spec.elastic:
+        complete = (stored[row.number] for row, files in checks if files.is_complete and row.number in stored)
+        lacks_workspace = _lacks_unversioned_workspace(storage, job.id, next(complete, None))
     if lacks_source or lacks_workspace or _lacks_workspace_base(storage, snapshot):
         return Reason.of("job_folder_missing", storage=stores.storage_name, folder=folder(job.id), job=job.id)
     return NOTHING
 
 
 def _lacks_workspace_base(storage: Storage, snapshot: Snapshot) -> bool:
-    """Return whether a script would start with an empty workspace, which would replace the one that returns."""
+    """Return whether a plain script would start with an empty workspace, which would replace the one that returns."""
     spec = snapshot.job.spec
-    if not spec.script or spec.is_tokenizing:
+    if not spec.is_plain_script or spec.is_tokenizing:
         return False
-    is_expected = storage.is_remote and spec.is_plain_script and _has_trained(snapshot)
+    is_expected = storage.is_remote and _has_trained(snapshot)
     return StoredWorkspace(storage, snapshot.job.id).lacks_base(is_expected=is_expected)
+
+
+def _lacks_unversioned_workspace(storage: Storage, job: str, start: Checkpoint | None) -> bool:
+    """Return whether an elastic script lacks the latest workspace, which a checkpoint of release 0.6.0 relies on."""
+    if start is None or not start.step or "source" in start.manifest["head"]:
+        return False
+    is_versioned = has_version(read_manifest(storage, job, start))
+    return not is_versioned and StoredWorkspace(storage, job).read_complete_index() is None
 
 
 def _has_trained(snapshot: Snapshot) -> bool:

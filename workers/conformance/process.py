@@ -17,6 +17,7 @@ import psutil
 
 from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kinds_in
+from workers.common.scratch import find_scratch
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
@@ -149,7 +150,10 @@ def _run_reference(request: ReferenceRequest, deadline: float, *, may_repeat: bo
     """
     environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance"]
-    with tempfile.TemporaryDirectory(prefix="conformance-", dir=".") as name, tempfile.TemporaryFile(dir=name) as log:
+    with (
+        tempfile.TemporaryDirectory(prefix="conformance-", dir=find_scratch()) as name,
+        tempfile.TemporaryFile(dir=name) as log,
+    ):
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
             with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
                 pipe.write(encode(request))

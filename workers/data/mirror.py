@@ -4,15 +4,14 @@ A plain script's ranks share the copy. Any of them may restore or upload it, und
 the changed files to a staging folder, so that it stores them as they were at one time, however slow the store is.
 """
 
-import fcntl
 import json
 import logging
 import os
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -25,6 +24,7 @@ from workers.common.storage.threads import map_ahead
 from workers.common.storage.workspace import FILES, RESUME, Index, StoredWorkspace, WorkspaceEntry
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
+from workers.data.descriptors import list_child_writers, list_own_writers
 from workers.data.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 
 MAX_PASSES = 5
@@ -66,6 +66,11 @@ class Mirror:
         self._staging = self._root / "staging"
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Hides the mirror's file accesses from the tracking of the script's."""
+        self.rewritten: set[Path] = set()
+        """The files that were open for writing when `take_over` gave them other contents."""
+        self._base: Index = {}
+        self._held: set[str] = set()
+        """The blobs that a checkpoint may still be copying."""
 
     def restore(self, code: Path, rank: int) -> bool:
         """Build the copy from the job's code folder and the stored changes. Return False if another rank has."""
@@ -87,11 +92,42 @@ class Mirror:
         with self._lock():
             base = self._stored.start_generation(self._generation)
             self.resume.mkdir(exist_ok=True)
-            with _reopening_files({self._root / name for name, entry in base.items() if entry.kind == "file"}):
-                self._download(base)
+            files = {self._root / name: entry for name, entry in base.items() if entry.kind == "file"}
+            opened = files.keys() & {each.path for each in (*list_own_writers(), *list_child_writers())}
+            self.rewritten |= {path for path in opened if _hash_file(path) != files[path].digest}
+            self._download(base, opened)
             unchanged = {name: stamp for name, stamp in inputs.items() if name not in base}
             downloaded = {name: stamp for name, stamp in self._scan().items() if name in base}
             self._begin_uploads(base, unchanged | downloaded, rank)
+
+    def list_changed(self) -> dict[str, Stamp]:
+        """Return the paths that differ from the restored state."""
+        return {name: stamp for name, stamp in self._scan().items() if stamp != self._restored.get(name)}
+
+    def hold_index(self) -> Index:
+        """Return the uploaded state, and keep its blobs until the next call. Upload again what the storage has lost."""
+        while True:
+            state = self._load_state()
+            assert state is not None, "no other process uses this copy"
+            index = self._base | _locate_blobs(state, state.changes)
+            self._held = {entry.target for entry in index.values() if entry.kind == "file"}
+            indexes = (
+                self._stored.name_base(self._generation),
+                *(key for key in state.owned if key.endswith(".changes")),
+            )
+            if self._stored.has_keys([*indexes, *self._held]):
+                return index
+            self._forget_uploads(state)
+            self.upload()
+
+    def _forget_uploads(self, state: UploadState) -> None:
+        """Make the next upload include every file."""
+        files = {name for name, entry in self._base.items() if entry.kind == "file"}
+        self._restored.update(dict.fromkeys(files, Stamp(0)))
+        self._base = {name: entry for name, entry in self._base.items() if name not in files}
+        self._stored.start_generation(self._generation, self._base)
+        with self._lock():
+            self._save_state(replace(state, blobs={}, changes={}))
 
     @property
     def is_superseded(self) -> bool:
@@ -99,6 +135,7 @@ class Mirror:
         return self._stored.is_superseded(self._generation)
 
     def _begin_uploads(self, base: Index, stamps: dict[str, Stamp], rank: int) -> None:
+        self._base = base
         (self._root / "restored.json").write_text(json.dumps(stamps))
         blobs = {entry.digest: entry.target for entry in base.values() if entry.kind == "file"}
         self._save_state(UploadState(self._generation, rank, blobs))
@@ -113,17 +150,21 @@ class Mirror:
         except OSError as error:
             raise StorageError(Reason.of("workspace_disk_error", folder=self._root, why=error)) from error
 
-    def _download(self, index: Index) -> None:
+    def _download(self, index: Index, opened: Collection[Path] = ()) -> None:
         def read(name: str) -> Iterator[Chunk]:
             for chunk in self._stored.read_file(name, index[name]):
                 STARTUP.advance("restoring", len(chunk))
                 yield chunk
 
+        def write(name: str) -> None:
+            path = self._root / name
+            (_rewrite_file if path in opened else create_path)(path, index[name], read(name))
+
         sizes = {name: entry.size for name, entry in index.items() if entry.kind == "file"}
         for name in sorted(index.keys() - sizes.keys(), key=lambda name: (index[name].kind != "deleted", name)):
             create_path(self._root / name, index[name], ())
         with STARTUP.track("restoring", sum(sizes.values())):
-            _transfer(lambda name: create_path(self._root / name, index[name], read(name)), sizes)
+            _transfer(write, sizes)
 
     def upload(self) -> None:
         """Make all changes so far durable. After a StorageError, it may be called again."""
@@ -185,8 +226,7 @@ class Mirror:
         """Upload the new contents and then the index, and delete what that replaces."""
         state.number += 1
         version = self._generation, state.rank, state.number
-        index = {name: entry for name, (_, entry) in changes.items()}
-        sizes = {entry.digest: entry.size for entry in index.values() if entry.kind == "file"}
+        sizes = {entry.digest: entry.size for _, entry in changes.values() if entry.kind == "file"}
 
         def upload_blob(digest: str) -> None:
             key = self._stored.name_blob(*version, digest)
@@ -196,9 +236,8 @@ class Mirror:
             state.blobs[digest] = key
 
         _transfer(upload_blob, {digest: size for digest, size in sizes.items() if digest not in state.blobs})
-        index |= {name: replace(each, target=state.blobs[each.digest]) for name, each in index.items() if each.digest}
-        published = self._stored.publish_changes(*version, index)
-        unused = set(state.owned) - {state.blobs[digest] for digest in sizes}
+        published = self._stored.publish_changes(*version, _locate_blobs(state, changes))
+        unused = set(state.owned) - {state.blobs[digest] for digest in sizes} - self._held
         state.changes = changes
         state.owned = [published, *(key for key in state.owned if key not in unused)]
         state.blobs = {digest: key for digest, key in state.blobs.items() if key not in unused}
@@ -229,19 +268,27 @@ class Mirror:
         (self._root / "uploaded.partial").replace(self._root / "uploaded.json")
 
 
-@contextmanager
-def _reopening_files(paths: set[Path]) -> Iterator[None]:
-    """Make this process's open logs append to the files that replace them within the context."""
-    writers = {}
-    for link in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):  # closed meanwhile
-            is_write_only = fcntl.fcntl(int(link.name), fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
-            if is_write_only and link.readlink() in paths:
-                writers[int(link.name)] = link.readlink()
-    yield
-    for descriptor, path in writers.items():
-        with path.open("ab") as file:
-            os.dup2(file.fileno(), descriptor, inheritable=False)
+def _locate_blobs(state: UploadState, changes: dict[str, tuple[Stamp, WorkspaceEntry]]) -> Index:
+    """Return the index of uploaded changes."""
+    return {
+        name: replace(entry, target=state.blobs[entry.digest]) if entry.digest else entry
+        for name, (_, entry) in changes.items()
+    }
+
+
+def _rewrite_file(path: Path, entry: WorkspaceEntry, content: Iterable[Chunk]) -> None:
+    """Replace a file's content in place, so that its open descriptors and memory mappings stay valid."""
+    path.chmod(entry.mode | stat.S_IRUSR | stat.S_IWUSR)
+    with path.open("r+b") as file:
+        file.writelines(content)
+        file.truncate()
+    path.chmod(entry.mode)
+    os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
+
+
+def _hash_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return hash_chunks(read_chunks(file, path.stat().st_size))
 
 
 def _copy_writable(source: str, target: str) -> None:

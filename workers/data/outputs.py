@@ -14,6 +14,7 @@ from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import files_folder, folder, workspace_folder
 from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Index, StoredWorkspace, WorkspaceEntry
+from workers.common.storage.workspace_versions import read_trusted_index
 from workers.data.cache import locked
 from workers.data.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 from workers.data.uploaded import list_unchanged_data
@@ -60,11 +61,12 @@ def find_lost_output(storage: Storage, job: str, *, has_run: bool) -> str | None
     if has_run and not any(key.endswith(".base") for key in keys):
         return workspace_folder(job)
     files = (file for _, file, _ in _list_stored(StoredWorkspace(storage, job)))
-    return next((file.target for file in files if file.size and file.target not in keys), None)
+    unlisted = (file.target for file in files if file.size and file.target not in keys)
+    return next((key for key in unlisted if storage.size(key) is None), None)
 
 
 def _list_stored(stored: StoredWorkspace) -> Iterator[OutputFile]:
-    index = stored.read_index()
+    index = read_trusted_index(stored)
     for name, entry in sorted(index.items()):
         top, _, rest = name.partition("/")
         target = posixpath.normpath(posixpath.join(posixpath.dirname(name), entry.target))

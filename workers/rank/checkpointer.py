@@ -85,6 +85,8 @@ class Checkpointer(Hook):
         generation = self._generation
         if not rank_state.storage.is_remote:  # writing a shard to a folder is faster than copying the whole partition
             return False
+        if rank_state.work.elastic_script:  # no other rank could complete the save of this step's files
+            return False
         self._check_backlog()  # called for its brief wait, which keeps the queue short if the store is responsive
         copy = rank_state.checkpointing.copy_state(
             rank_state.state, rank_state.list_frozen(), generation.plan, generation.group.rank

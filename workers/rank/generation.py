@@ -1,5 +1,6 @@
 """A rank's membership in one process group, and the collective operations that all phases of a generation use."""
 
+import dataclasses
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -171,6 +172,7 @@ class Generation:
         save = rank_state.checkpointing.describe_save(
             rank_state.state, *rank_state.describe_checkpoint(), self.plan, self.group.rank
         )
+        save = dataclasses.replace(save, attach=rank_state.prepare_attachment())
         if copy is None:
             rank_state.checkpointing.begin(save, rank_state.state, self.plan, self.group.poll)
         else:

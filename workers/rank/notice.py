@@ -15,6 +15,8 @@ from workers.common.messages.reason import Reason
 
 _before_fork = threading.local()
 """Each thread's signal mask before a fork."""
+_set_handler = signal.signal
+"""An elastic script's rank disables `signal.signal`. A child that kept ignoring SIGTERM would hang `Pool.terminate`."""
 _signal_stack = ctypes.create_string_buffer(1 << 17)
 
 
@@ -84,7 +86,7 @@ def _reset_in_child(writing: int) -> None:
     if wakeup_fd != writing:  # user code has installed its own
         signal.set_wakeup_fd(wakeup_fd)
     if signal.getsignal(signal.SIGTERM) is _ignore_signal:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        _set_handler(signal.SIGTERM, signal.SIG_DFL)
     _restore_mask()
 
 

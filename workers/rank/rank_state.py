@@ -5,7 +5,7 @@ Nothing here communicates with peers.
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cached_property
 from typing import cast
@@ -15,6 +15,7 @@ import numpy as np
 
 from workers.common.errors import RestoreError
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import Attach
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     AUDIT,
@@ -109,6 +110,8 @@ class RankState:
         self.monitor = MonitorState()
         self.is_stop_requested = False
         """Whether an elastic script's callback ends the training at this step. Each generation asks again."""
+        self.prepare_attachment: Callable[[], Attach | None] = lambda: None
+        """Called on all members before each save. An elastic script adds its files to the checkpoint this way."""
         self.evaluation: dict[str, float] = {}
         self.holds_state = False
         """Whether `state` is the job's state at `state.step`. It is not until a rank has loaded or received it."""
@@ -128,7 +131,11 @@ class RankState:
         numerics = self.checkpointing.numeric_class
         frozen_names = self.list_frozen() if is_at_branch(self.storage, plan.job) else ()
         frozen_digests = digest_tensors(self.state, frozen_names)
-        loaded = restore(self.state, self.storage, plan, self.engine.sampling, origins, numerics, suspects)
+        is_first = plan.members[0].host == self.work.host  # the others learn of damage as `suspects`
+        sampling = self.engine.sampling
+        loaded = restore(
+            self.state, self.storage, plan, sampling, origins, numerics, suspects, verifies_workspace=is_first
+        )
         self.damaged_files = loaded.damaged
         notes = *apply_settings(self.state, loaded.head, frozen_digests), *describe_numeric_changes(loaded, numerics)
         if loaded.number:

@@ -37,6 +37,8 @@ def restore(  # noqa: PLR0913
     origins: Origins,
     numeric_class: Mapping[str, str],
     suspects: Collection[str] = (),
+    *,
+    verifies_workspace: bool = False,
 ) -> Loaded:
     """Read the plan's newest valid checkpoint into the state, if there is one, and return it.
 
@@ -53,7 +55,9 @@ def restore(  # noqa: PLR0913
         load_converted(storage, checkpoint, {name: targets.pop(name) for name in converted})
         return targets
 
-    loaded = load_newest(storage, plan.job, plan.restore.below, select, suspects=suspects)
+    loaded = load_newest(
+        storage, plan.job, plan.restore.below, select, suspects=suspects, verifies_workspace=verifies_workspace
+    )
     if loaded.number:
         state.step = loaded.step
         state.ledger = bytes.fromhex(loaded.head["ledger"])

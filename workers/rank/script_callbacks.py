@@ -1,7 +1,7 @@
 """Runs an elastic script's callbacks, and its code after training, on one rank: the leader.
 
 The leader stores the callbacks' state together with their files. Its successor loads both, and catches up with the
-recorded outputs of the later steps. After a restart from a checkpoint, it skips the boundaries that it has stored.
+recorded outputs of the later steps. Each checkpoint has a copy of both, to which a restart returns (script_files.py).
 """
 
 import time
@@ -12,16 +12,19 @@ from typing import TypeVar
 
 import msgspec
 
-from workers.common.errors import ProgramError
+from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason, abridge
+from workers.common.scratch import pin_scratch
+from workers.common.storage.checkpoint import Attach
 from workers.common.storage.workspace import StoredWorkspace
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.elastic.adoption import HISTORY, HISTORY_STEPS, AdoptedScript, adopt_script
 from workers.compute.elastic.objects import CallbackObjects, keep_memory
+from workers.compute.elastic.open_files import OpenFiles
 from workers.compute.elastic.training_objects import TrainingObjects
-from workers.data.mirror import Mirror
+from workers.compute.internals import summaries, training_loop
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.records import NO_RECORDS
 from workers.numerics.state import State
@@ -29,7 +32,9 @@ from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook, ReducedStep
 from workers.rank.resuming import digest_tensors
 from workers.rank.saving import retry_write
+from workers.rank.script_files import ScriptFiles, Source, find_source
 from workers.rank.state_sync import undoing
+from workers.snapshot.streams import OPEN_STREAMS
 
 Result = TypeVar("Result")
 HISTORY_KEY = f"extra/{HISTORY}"
@@ -58,12 +63,19 @@ class Progress(msgspec.Struct):
     """Set once the script has ended."""
     snapshot: bytes = b""
     unrestorable: tuple[str, ...] = ()
+    is_open: bool = True
+    """Whether the last boundary has begun a step, which the next one must end."""
+    first_step: int | None = None
+    """Differs in a job that has resumed from another's checkpoint."""
+    positions: dict[str, int] = {}
+    """The offsets in the open files."""
 
 
 class Leader:
     """The callbacks on the rank that runs them, over all its generations."""
 
-    _mirror: Mirror
+    _files: ScriptFiles
+    _open_files: OpenFiles
 
     def __init__(self, script: AdoptedScript) -> None:
         self._script = script
@@ -74,24 +86,33 @@ class Leader:
         self._is_unchecked = False
         """Whether the script's code has run since the Python objects were compared."""
 
-    def enter(self, generation: Generation) -> None:
-        """Lead a generation. Load the stored state, unless no other rank has led since this one."""
+    def enter(self, generation: Generation) -> bool:
+        """Lead a generation. Load the stored state unless this rank's is the latest. Return False if it is missing."""
+        if self._join(generation):
+            return True
+        if (source := self._retry(partial(find_source, self._files.stored, generation))) is None:
+            return False
+        if self.generation < 0:
+            self._begin()
+        self._flush()
+        summaries.close_summaries()
+        self._retry(partial(self._files.take_over, source, generation.plan.generation, generation.group.rank))
+        self.generation = generation.plan.generation
+        self._progress = self._load_progress(source)
+        self._stored_at = self._progress.step, time.monotonic()
+        self._is_stored = False
+        return True
+
+    def _join(self, generation: Generation) -> bool:
+        """Use a generation from now on, and return whether this rank is the latest leader."""
         self._generation = generation
         self._rank_state = generation.rank_state
         self._model = self._rank_state.engine.model
-        history = self._rank_state.step_monitor.history
-        self._first_step = history.start.total
-        if self.generation < 0:
-            self._begin()
-        elif not self._retry(lambda: self._mirror.is_superseded):
-            return
-        self._objects.flush()
+        if self.generation >= 0:
+            return not self._retry(lambda: self._files.mirror.is_superseded)
         stored = StoredWorkspace(self._rank_state.storage, self._rank_state.work.job)
-        take_over = partial(self._script.workspace.take_over, stored, generation.plan.generation, generation.group.rank)
-        self._mirror = self._retry(take_over)
-        self.generation = generation.plan.generation
-        self._progress = self._load_progress()
-        self._stored_at = self._progress.step, time.monotonic()
+        self._files = ScriptFiles(self._script.workspace, stored)
+        return False
 
     def _begin(self) -> None:
         keep_memory(self._model.parameters)
@@ -101,17 +122,41 @@ class Leader:
         self._inspect()
         self._loop.wrap_network()
         self._objects = CallbackObjects(self._loop, self._training, self._script.workspace.folder)
+        self._open_files = OpenFiles(self._script.workspace.folder.parent, self._objects.objects.values())
 
-    def _load_progress(self) -> Progress:
-        path = self._mirror.resume / PROGRESS_FILE
-        progress = Progress(self._first_step - 1)
+    def _flush(self) -> None:
+        """Complete the writes to files."""
+        training_loop.wait_for_saves()
+        summaries.flush_summaries()
+        self._open_files.flush()
+
+    def _load_progress(self, source: Source) -> Progress:
+        path = self._files.mirror.resume / PROGRESS_FILE
+        first_step = self._rank_state.step_monitor.history.start.total
+        step = self._rank_state.state.step
+        progress = Progress(first_step - 1, is_open=False)
         if path.exists():
             progress = msgspec.msgpack.decode(path.read_bytes(), type=Progress)
             try:
                 self._objects.prepare(progress.snapshot)()
-            except KeyError as error:  # the script has built other objects in this process
+            except Exception as error:  # noqa: BLE001 - the script has built other objects, or a new job has other code
                 progress.unrestorable += (str(error),)
-        step = self._rank_state.state.step
+        if progress.first_step not in (None, first_step):
+            progress.effects = {}
+            progress.final = None
+            if not progress.is_open:  # the other job has ended here, and this one begins another epoch
+                progress.step = first_step - 1
+                training_loop.withdraw_stop(self._loop.context)
+        progress.first_step = first_step
+        if source.is_void and progress.step > step:
+            self._note(Reason.of("elastic_files_not_rewound", step=step, last=progress.step))
+            progress = msgspec.structs.replace(progress, step=step, effects={}, final=None)
+            training_loop.withdraw_stop(self._loop.context)
+        if source.note is not None:
+            self._note(source.note)
+        broken = self._open_files.resume(self._files.mirror.rewritten, progress.positions)
+        if broken and progress.final is None:
+            self._note(Reason.of("elastic_files_not_continued", step=step, names=abridge(broken)))
         if progress.unrestorable:
             self._note(Reason.of("elastic_callback_state", step=step, names=abridge(progress.unrestorable)))
         first = max(1, progress.step + 1)
@@ -154,9 +199,11 @@ class Leader:
             step = self._progress.step + 1
             build_outputs = partial(self._script.split.build_outputs, history[step % HISTORY_STEPS])
             is_last = step >= rank_state.steps_total
-            cross = partial(self._loop.cross, step, build_outputs if step > self._first_step else None, is_last=is_last)
+            cross = partial(self._loop.cross, step, build_outputs if self._progress.is_open else None, is_last=is_last)
+            self._is_stored = False
             stops = self._script.thread.call(cross)
             self._progress.step = step
+            self._progress.is_open = not (stops or is_last)
         return time.monotonic() - began >= SLOW_SECONDS, stops
 
     @contextmanager
@@ -207,7 +254,8 @@ class Leader:
             with undoing(lambda: [state.arrays[name] for name in state.names]):
                 with self._lending():
                     self._script.thread.call(self._loop.end)
-                    self._script.thread.finish()
+                    self._script.thread.finish(self._objects.objects.values())
+                    summaries.close_summaries()
                 has_other_weights = _digest_each(state) != before
             metrics, _ = self._loop.take_results()
             progress.final = Effects({} if has_other_weights else metrics)
@@ -219,18 +267,34 @@ class Leader:
         progress = self._progress
         self._inspect()
         self._rank_state.page.enter(Activity.SAVE, self._rank_state.state.step)
-        self._objects.flush()
+        self._flush()
         if progress.final is None:
             progress.snapshot, progress.unrestorable = self._objects.take_snapshot()
-        self._retry(lambda: (self._mirror.resume / PROGRESS_FILE).write_bytes(msgspec.msgpack.encode(progress)))
-        self._retry(self._mirror.upload)
+            progress.positions = self._open_files.read_positions()
+        mirror = self._files.mirror
+        self._retry(lambda: (mirror.resume / PROGRESS_FILE).write_bytes(msgspec.msgpack.encode(progress)))
+        self._retry(mirror.upload)
         self._stored_at = progress.step, time.monotonic()
+        self._is_stored = True
 
-    def store_files(self) -> None:
-        """Keep what a failed script has written."""
+    def prepare_attachment(self, generation: Generation) -> Attach:
+        """Return what adds the callbacks' state and files to a checkpoint. Raises StorageError if they are missing."""
+        if self._join(generation):
+            if not self._is_stored:
+                self.store()
+            generation.wait_saved()  # the previous checkpoint's blobs are released next
+            return self._files.attach(self._retry(self._files.mirror.hold_index))
+        # The leader is lost, and the job stops. The next one catches up from what that has stored.
+        if (source := self._retry(partial(find_source, self._files.stored, generation))) is None:
+            raise StorageError(Reason.of("elastic_files_missing", step=self._rank_state.state.step))
+        return self._files.attach(source.index)
+
+    def abort(self) -> None:
+        """End a failed script, and keep what it has written."""
         if self.generation >= 0:
-            self._objects.flush()
-            self._retry(self._mirror.upload)
+            self._script.thread.abort(self._objects.objects.values())
+            self._flush()
+            self._retry(self._files.mirror.upload)
 
     def _retry(self, write: Callable[[], Result]) -> Result:
         return retry_write(self._rank_state.channel, self._rank_state.state.step, write)
@@ -249,6 +313,8 @@ class ScriptHook(Hook):
         self._leader = leader
         self._leader_rank: int | None = None
         self._records = NO_RECORDS
+        if not self._rank_state.work.replay:
+            self._rank_state.prepare_attachment = self._prepare_attachment
 
     def after_reduce(self, step: ReducedStep) -> None:
         """See Hook.after_reduce."""
@@ -262,10 +328,14 @@ class ScriptHook(Hook):
 
     def before_leave(self) -> bool:
         """Store the callbacks' state if the leader leaves the job."""
-        if self._is_leader:
-            next_plan = self._rank_state.channel.wait_plan(self._generation.plan.generation)
-            if next_plan.is_closing or next_plan.member(self._rank_state.work.host) is None:
-                self._leader.store()
+        if self._leader_rank is None:
+            return True
+        next_plan = self._rank_state.channel.wait_plan(self._generation.plan.generation)
+        leaves = next_plan.member(self._generation.plan.members[self._leader_rank].host) is None
+        if self._is_leader and (leaves or next_plan.is_closing):
+            self._leader.store()
+        if leaves:  # the next leader deletes blobs that a checkpoint may still be copying
+            self._generation.wait_saved()
         return True
 
     def after_step(self) -> None:
@@ -277,33 +347,47 @@ class ScriptHook(Hook):
         if is_entering:
             self._elect_leader()
         runs_user_code = self._script.callbacks.runs_user_code(rank_state.state.step) or is_entering
-        effects = self._run_on_leader(partial(self._leader.catch_up, runs_user_code=runs_user_code))
+        effects = self._run_on_leader(partial(self._leader.catch_up, runs_user_code=runs_user_code), Effects())
         if runs_user_code:
             self._share(effects)
 
     def after_training(self) -> None:
         """Run the code after the training call."""
-        self._share(self._run_on_leader(self._leader.finish))
+        self._share(self._run_on_leader(self._leader.finish, Effects()))
         self._generation.barrier()
 
     @property
     def _is_leader(self) -> bool:
         return self._leader_rank == self._generation.group.rank
 
-    def _elect_leader(self) -> None:
-        """Choose the latest leader among the members, or else rank 0."""
+    def _find_leader(self) -> int:
+        """Return the latest leader among the members, or else rank 0."""
         generations = self._generation.all_gather(self._leader.generation, int)
-        self._leader_rank = generations.index(max(generations))
-        self._run_on_leader(partial(self._leader.enter, self._generation))
+        return generations.index(max(generations))
 
-    def _run_on_leader(self, function: Callable[[], Effects | None]) -> Effects:
+    def _elect_leader(self) -> None:
+        """Let a member take over. If it lacks the files, all members fail, and the job restarts from a checkpoint."""
+        self._leader_rank = self._find_leader()
+        has_entered = self._run_on_leader(partial(self._leader.enter, self._generation), True)
+        if not all(self._generation.all_gather(has_entered, bool)):
+            raise StorageError(Reason.of("elastic_files_missing", step=self._rank_state.state.step))
+
+    def _prepare_attachment(self) -> Attach | None:
+        """The leader saves the files with its shard. A generation that only saves the state elects none."""
+        if self._leader_rank is None:
+            is_chosen = self._find_leader() == self._generation.group.rank
+            return self._leader.prepare_attachment(self._generation) if is_chosen else None
+        with self._rank_state.checkpointing.blocking():
+            return self._run_on_leader(partial(self._leader.prepare_attachment, self._generation), None)
+
+    def _run_on_leader(self, function: Callable[[], Result], otherwise: Result) -> Result:
         if not self._is_leader:
-            return Effects()
+            return otherwise
         try:
             with self._rank_state.page.within(Activity.EVALUATE):
-                return function() or Effects()
+                return function()
         except ProgramError:
-            self._leader.store_files()
+            self._leader.abort()
             raise
 
     def _share(self, own: Effects) -> None:
@@ -326,6 +410,9 @@ def starting_script(work: Work) -> Iterator[Work]:
 
     A refusal of the resulting program within the context gets the line of the call.
     """
+    pin_scratch()
+    OPEN_STREAMS.install()
+    summaries.write_summaries_directly()
     script = adopt_script(work)
     PROGRAM_HOOKS.append(partial(ScriptHook, script, Leader(script)))
     try:

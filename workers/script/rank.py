@@ -29,6 +29,7 @@ from workers.compute.internals.communication import intercept_init
 from workers.compute.script import running
 from workers.compute.script.cells import Cells, gather, joined
 from workers.compute.script.device import bind_device
+from workers.compute.script.ending import end_script
 from workers.compute.script.errors import RendezvousFailed
 from workers.compute.script.model import watch
 from workers.compute.script.running import seed_generators
@@ -215,7 +216,7 @@ def _run(
     finally:
         rendezvous.release()
     if preemption.is_noticed():  # whatever its exit code, the script may have left its work unfinished
-        _finalize_script()
+        end_script()
         attempt.report_stopped()
         return 0
     if failure is not None:
@@ -224,7 +225,7 @@ def _run(
         upload.join(FAILURE_UPLOAD_SECONDS)
         return _fail(attempt.channel, failure)
     weights, checkpoint = training.finish()
-    _finalize_script()
+    end_script()
     release_checkpoints(attempt)
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
@@ -266,12 +267,6 @@ def _warning_of_rerun(attempt: Attempt) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
-
-
-def _finalize_script() -> None:
-    """Run the script's exit handlers and flush the files that it left open: a rank ends with os._exit."""
-    running.run_exit_handlers()
-    OPEN_STREAMS.flush()
 
 
 def _describe_failure(attempt: Attempt, summary: str, text: str) -> Failure:

@@ -1,12 +1,16 @@
 """A registry of the file objects that a script opens, which are flushed at each checkpoint and when the script ends."""
 
 import builtins
+import bz2
 import contextlib
 import functools
+import gzip
 import io
 import logging
+import lzma
 import sys
 import weakref
+import zipfile
 from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
@@ -15,6 +19,8 @@ from workers.common.reachability import find_reachable
 from workers.snapshot.nodes import is_open, is_project_module
 
 FILE_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+ARCHIVE_TYPES = (gzip.GzipFile, bz2.BZ2File, lzma.LZMAFile, zipfile.ZipFile)
+"""Streams with a state, whose files are complete only once they are closed."""
 
 
 class _RecordingOpen:
@@ -53,21 +59,33 @@ class OpenStreams:
         streams = [reference() for reference in self._references.copy()]  # other threads change the set
         return [each for each in streams if each is not None and is_open(each)]
 
-    def flush(self) -> None:
-        """Flush the streams as the interpreter does at exit, with those made without `open`: `io.TextIOWrapper(f)`."""
-        modules = sys.modules.copy()
-        own = {name: each for name, each in modules.items() if type(each) is ModuleType and is_project_module(each)}
-        libraries = modules.keys() - own.keys()
-        roots = [sys.stdout, sys.stderr, *own.values()]
-        for stream in (*find_reachable(roots, FILE_TYPES, libraries), *self.list_recorded()):
+    def finish(self, objects: Iterable[Any] = ()) -> None:
+        """Complete the script's files as the interpreter does at exit, including those that `objects` can reach."""
+        streams = [*find_streams(objects), *self.list_recorded()]
+        # A text stream may wrap an archive, which writes its trailer to a file when it is closed.
+        steps = [each.flush for each in (*list_handlers(), *streams) if not isinstance(each, ARCHIVE_TYPES)]
+        closing = [each.close for each in streams if isinstance(each, ARCHIVE_TYPES)]
+        for step in (*steps, *closing, *steps):
             with contextlib.suppress(OSError, ValueError):  # closed or broken, which the interpreter ignores too
-                stream.flush()
+                step()
+
+
+def find_streams(objects: Iterable[Any]) -> list[Any]:
+    """Search these objects and the script's modules for streams, also those made without `open`, such as gzip's."""
+    modules = sys.modules.copy()
+    own = {name: each for name, each in modules.items() if type(each) is ModuleType and is_project_module(each)}
+    roots = [sys.stdout, sys.stderr, *own.values(), *list_handlers(), *objects]
+    return find_reachable(roots, (*FILE_TYPES, *ARCHIVE_TYPES), modules.keys() - own.keys())
+
+
+def list_handlers() -> list[logging.Handler]:
+    """Return all logging handlers."""
+    return [handler for reference in vars(logging)["_handlerList"][:] if (handler := reference()) is not None]
 
 
 def list_streams(objects: Iterable[Any]) -> list[Any]:
     """Return the open files that some objects and the logging handlers can write to."""
-    handlers = [reference() for reference in vars(logging)["_handlerList"]]
-    found = [*objects, *(getattr(handler, "stream", None) for handler in handlers)]
+    found = [*objects, *(getattr(handler, "stream", None) for handler in list_handlers())]
     return [stream for item in found for stream in list_written_by(item)]
 
 

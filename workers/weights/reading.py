@@ -7,6 +7,7 @@ from concurrent.futures import CancelledError, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import filterfalse
 from math import prod
 from pathlib import Path
 from threading import Event
@@ -20,7 +21,7 @@ from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec, locate_tensors
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
-from workers.common.storage.lineage import Checkpoint, Json
+from workers.common.storage.lineage import Checkpoint, Json, is_workspace_piece
 from workers.common.storage.threads import DaemonExecutor
 from workers.numerics.averaging import DECAY_KEY, find_averages
 from workers.numerics.state import encode_hash_prefix
@@ -112,7 +113,7 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
     averages = {} if raw else find_averages(manifest["head"], _read_shapes(manifest))
     wanted = {averages.get(key, key): key for origins in (*index.networks, index.loss) for key in origins}
     tensors: dict[str, StoredTensor] = {}
-    for piece in manifest["pieces"]:
+    for piece in filterfalse(is_workspace_piece, manifest["pieces"]):
         for stored_key, tensor in locate_tensors(storage, piece).items():
             if (key := wanted.get(stored_key)) is None:
                 continue

@@ -50,6 +50,7 @@ from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft
 from workers.common.storage.lineage import Checkpoint, abandon, branch, copy_inputs
+from workers.common.storage.workspace_versions import has_version, omit_version
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
@@ -290,7 +291,7 @@ def _create_job(
             copy_inputs(back.storage, by.repeats, job)
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.
-            branch(back.storage, start, job)
+            branch(back.storage, _select_carried(start, team, back), job)
         stored_job = back.requests.submit(job, spec, back.now(), key, owner=by.caller.name, team=team)
     except StoreUnavailable:
         stored_job = job  # the insert may have committed, so keep the checkpoint
@@ -299,6 +300,12 @@ def _create_job(
         if has_files and stored_job != job:
             abandon(back.storage, job)
     return _describe_job(stored_job, spec, back, by, 201 if stored_job == job else 200, start)
+
+
+def _select_carried(start: Checkpoint, team: str, back: Backend) -> Checkpoint:
+    """Keep a script's workspace within its team. The ranks unpickle its callbacks' state, with the team's secrets."""
+    is_foreign = has_version(start) and back.queries.job(start.manifest["job"])["team"] != team
+    return omit_version(start) if is_foreign else start
 
 
 def _describe_job(

@@ -43,6 +43,8 @@ SLOW_SECONDS = 30.0
 SLOW = Reason.of("checkpoints_delayed", why=Reason.of("storage_slow"))
 ABANDONED: Json = {"abandoned": True}
 """The marker of a writer whose write failed after training had modified the state."""
+Attach = Callable[[int, int], list[Json]]
+"""Stores further files in the checkpoint of a step and a generation, and returns their entries in the manifest."""
 
 
 class Backlog(IntEnum):
@@ -85,6 +87,7 @@ class Save:
     """The weights that are expected to be equal in all checkpoints of the job."""
     repeats: int | None = None
     """The generation of an earlier attempt, which may still succeed."""
+    attach: Attach | None = None
 
     def select_shard(self, sizes: Mapping[str, int]) -> list[str]:
         """Return the tensors that this writer saves, of those that its rank holds."""
@@ -170,7 +173,7 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
             if not was_lost:
                 time.sleep(next(intervals))
         marker = json.loads(data)
-        pieces += [marker, *marker.pop("frozen", ())]
+        pieces += [marker, *marker.pop("frozen", ()), *marker.pop("attached", ())]
     return pieces
 
 
@@ -435,7 +438,10 @@ class Saver:
                 task.marker = write_piece(self._storage, save, task.snapshot, self._frozen)
                 task.snapshot.close()
             self._persist()
-            self._storage.put(save.get_key(save.writer, "done.json"), json.dumps(task.marker, sort_keys=True).encode())
+            marker = task.marker
+            if save.attach is not None and marker is not ABANDONED:
+                marker = marker | {"attached": save.attach(save.step, save.generation)}
+            self._storage.put(save.get_key(save.writer, "done.json"), json.dumps(marker, sort_keys=True).encode())
             if save.writer == 0:
                 self._publish(save, task.lost)
         except (OSError, StorageError, MemoryError) as error:

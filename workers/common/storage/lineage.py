@@ -176,6 +176,11 @@ def result_key(job: str) -> str:
     return f"{folder(job)}/result.json"
 
 
+def is_workspace_piece(piece: Json) -> bool:
+    """Return whether a manifest's file belongs to an elastic script's workspace (workspace_versions.py)."""
+    return "xxh3" in piece
+
+
 def _list_numbers(storage: Storage, job: str) -> dict[int, bool]:
     """Map each claimed number, in order, to whether its entry exists. Retired entries do not."""
     found: dict[int, bool] = {}

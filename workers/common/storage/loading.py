@@ -4,6 +4,7 @@ from collections.abc import Callable, Container, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import filterfalse
 
 import numpy as np
 
@@ -23,6 +24,7 @@ from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
     Json,
+    is_workspace_piece,
     read_manifest,
     read_summaries,
     retired_key,
@@ -64,10 +66,12 @@ def load_newest(
     select: Callable[[Checkpoint], dict[str, Array]] = allocate_all,
     *,
     suspects: Container[str] = (),
+    verifies_workspace: bool = False,
 ) -> Loaded:
     """Load the latest valid checkpoint numbered below `below`, or the initial state if there is none.
 
-    `select` returns the arrays to fill. The files whose keys are in `suspects` are verified whole.
+    `select` returns the arrays to fill. The files whose keys are in `suspects` are verified whole, and with
+    `verifies_workspace` those of an elastic script.
     Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
@@ -80,7 +84,12 @@ def load_newest(
             try:
                 checkpoint = read_manifest(storage, job, entry)
                 targets = select(checkpoint)
-                _load(storage, checkpoint, targets, suspects)
+                suspected = [
+                    piece
+                    for piece in checkpoint.manifest["pieces"]
+                    if piece["key"] in suspects or (verifies_workspace and is_workspace_piece(piece))
+                ]
+                _load(storage, checkpoint, targets, suspected)
             except CorruptFile as error:
                 skipped.append(Reason.from_error(error))
                 damaged.append(error.key)
@@ -91,10 +100,9 @@ def load_newest(
     return Loaded(0, 0, {}, {}, ())
 
 
-def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array], suspects: Container[str]) -> None:
+def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array], suspected: list[Json]) -> None:
     pieces = checkpoint.manifest["pieces"]
-    suspected = [piece for piece in pieces if piece["key"] in suspects]
-    verified = sum(piece["size"] for piece in suspected if is_indexed(piece))
+    verified = sum(piece["size"] for piece in suspected if is_indexed(piece) or is_workspace_piece(piece))
     with STARTUP.track("restoring", verified + sum(array.nbytes for array in targets.values())):
         for piece in suspected:
             with reporting_damage(storage, checkpoint, piece):
@@ -102,7 +110,7 @@ def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]
         if storage.is_remote and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
             _load_in_parallel(storage, checkpoint, targets)
             return
-        for piece in pieces:
+        for piece in filterfalse(is_workspace_piece, pieces):
             with reporting_damage(storage, checkpoint, piece):
                 _load_piece(storage, piece, targets)
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Literal, NamedTuple
 
+import xxhash
+
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
@@ -16,6 +18,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
     Json,
+    is_workspace_piece,
     key,
     lineage_folder,
     read_entry,
@@ -23,6 +26,7 @@ from workers.common.storage.lineage import (
     read_summaries,
     select_valid_checkpoints,
 )
+from workers.common.wire.progress import STARTUP
 
 Report = Callable[[int, bool], None]
 """Called with the number of each checkpoint that was checked, and whether it is damaged."""
@@ -55,6 +59,13 @@ def verify_piece(storage: Storage, piece: Json) -> None:
         for run in group_adjacent(locate_tensors(storage, piece).values()):
             for _ in read_run(storage, run):
                 pass
+    elif is_workspace_piece(piece):
+        checksum = xxhash.xxh3_128()
+        for chunk in storage.read_stream(piece["key"], 0, piece["size"]):
+            checksum.update(chunk)
+            STARTUP.advance("restoring", len(chunk))
+        if checksum.hexdigest() != piece["xxh3"]:
+            raise CorruptFile(Reason.of("other_checksum"))
     elif "sha256" in piece and storage.digest(piece["key"]) != (piece["size"], piece["sha256"]):
         raise CorruptFile(Reason.of("other_checksum"))
 

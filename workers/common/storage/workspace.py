@@ -6,7 +6,8 @@ merges them. A generation's start marker fences earlier writers. See docs/decisi
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Literal
 
@@ -15,7 +16,7 @@ import xxhash
 from workers.common.errors import CorruptFile
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk, Storage
-from workers.common.storage.lineage import workspace_folder
+from workers.common.storage.lineage import checkpoint_folders, workspace_folder
 
 FILES = "files"
 """The top-level folder of the working directory."""
@@ -80,8 +81,11 @@ class StoredWorkspace:
 
     def __init__(self, storage: Storage, job: str) -> None:
         self.storage = storage
+        self.job = job
         self._indexes = f"{workspace_folder(job)}/indexes"
         self._blobs = f"{workspace_folder(job)}/blobs"
+        saves, frozen = map(re.escape, checkpoint_folders(job))
+        self._own_key = re.compile(rf"({re.escape(self._blobs)}|{saves}/[\w-]+|{frozen})/\w[\w.-]*")
 
     def read_index(self, below: float = math.inf) -> Index:
         """Return the merged state of the latest generation before `below`."""
@@ -99,6 +103,27 @@ class StoredWorkspace:
                 return merge_changes(decode_index(found[base]), changes)
         raise CorruptFile(Reason.of("workspace_file_corrupt", name="index", key=self._indexes))
 
+    def find_latest_generation(self) -> int:
+        """Return the latest generation that has a base, or -1."""
+        return max(
+            (_parse_generation(key) for key in self.storage.list(self._indexes) if key.endswith(".base")), default=-1
+        )
+
+    def read_complete_index(self) -> Index | None:
+        """Return the latest state, or None if its base or one of its blobs is missing."""
+        if self.lacks_base(is_expected=True):
+            return None
+        index = self.read_index()
+        return index if self.has_keys(entry.target for entry in index.values() if entry.kind == "file") else None
+
+    def has_keys(self, keys: Iterable[str]) -> bool:
+        """Return whether all of these indexes and blobs are stored."""
+        return {*self.storage.list(self._indexes), *self.storage.list(self._blobs)}.issuperset(keys)
+
+    def name_base(self, generation: int) -> str:
+        """Return the key of a generation's base."""
+        return f"{self._indexes}/{generation:08d}.base"
+
     def lacks_base(self, *, is_expected: bool) -> bool:
         """Return whether the base of the latest changes is missing, or whether an expected workspace has no base."""
         names = (key.rpartition("/")[2].split(".") for key in self.storage.list(self._indexes))
@@ -107,11 +132,11 @@ class StoredWorkspace:
 
     def start_generation(self, generation: int, initial: Index | None = None) -> Index:
         """Return a generation's base, and delete what it does not need. The first caller decides it for all nodes."""
-        stem = f"{self._indexes}/{generation:08d}"
+        base_key = self.name_base(generation)
         # The marker stops earlier generations from deleting blobs, so it must be written before their index is read.
-        self.storage.put(f"{stem}.start", b"")
-        while (data := self.storage.read(f"{stem}.base")) is None:
-            self.storage.put(f"{stem}.base", encode_index(self.read_index(generation) if initial is None else initial))
+        self.storage.put(f"{self._indexes}/{generation:08d}.start", b"")
+        while (data := self.storage.read(base_key)) is None:
+            self.storage.put(base_key, encode_index(self.read_index(generation) if initial is None else initial))
         base = decode_index(data)
         used = {entry.target for entry in base.values()}
         stored = *self.storage.list(self._indexes), *self.storage.list(self._blobs)
@@ -141,7 +166,7 @@ class StoredWorkspace:
 
     def read_file(self, name: str, entry: WorkspaceEntry) -> Iterator[Chunk]:
         """Yield a file's content. Raises CorruptFile at the end if its checksum differs."""
-        if entry.target.rpartition("/")[0] != self._blobs:  # the job wrote the index
+        if not self._own_key.fullmatch(entry.target):  # the job wrote the index
             raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
         checksum = xxhash.xxh3_128()
         for chunk in self.storage.read_stream(entry.target, 0, entry.size):

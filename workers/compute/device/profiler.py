@@ -6,6 +6,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, NamedTuple
 
+from workers.common.scratch import find_scratch
+
 RUNS = "*/FRAMEWORK/cpu_op_execute_timestamp_*.txt"
 """The profiler's output: one line per operator, with each call's start (Unix ns), duration (ms) and thread."""
 
@@ -38,7 +40,7 @@ class Operators:
 
         if not is_cpu_target():
             return
-        self._folder = Path(mkdtemp(prefix="operators-", dir=Path.cwd()))
+        self._folder = Path(mkdtemp(prefix="operators-", dir=find_scratch()))
         # Skip MindSpore's own timeline analysis, which takes seconds.
         ready = tensorboard_trace_handler(str(self._folder), analyse_flag=False)
         self._profile = profile(activities=[ProfilerActivity.CPU], start_profile=False, on_trace_ready=ready)

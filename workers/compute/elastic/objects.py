@@ -1,24 +1,24 @@
 """The Python objects of an elastic script's callbacks, and their snapshots."""
 
+import io
 from collections.abc import Mapping
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore import dataset as ds
+from mindspore.train import SummaryCollector
 
 from workers.compute.device.arrays import copy_tensor
 from workers.compute.device.restoring import locate_tensor
 from workers.compute.elastic.callbacks import CallbackLoop
+from workers.compute.elastic.open_files import reduce_stream
 from workers.compute.elastic.training_objects import TrainingObjects, describe_bounded
-from workers.compute.internals import training_loop
+from workers.compute.internals.summaries import COLLECTOR_STATE
 from workers.compute.script.objects import is_marked_in_place, reduce
 from workers.snapshot.graph import ObjectGraph, Tracked
-from workers.snapshot.nodes import MAX_INSPECTED_BYTES
-from workers.snapshot.streams import list_streams
+from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, attributes
 
 
 class CallbackObjects(ObjectGraph):
@@ -35,19 +35,17 @@ class CallbackObjects(ObjectGraph):
             "model": loop.call.model,
             "validation": loop.call.arguments["valid_infos"],
         }
-        super().__init__(roots, partial(describe_bounded, unread=self._excluded, limit=MAX_INSPECTED_BYTES))
+        super().__init__(roots, self._describe)
         self._opaque = [path for path in self._opaque if id(self.objects[path]) not in training.graph.paths]
 
-    def flush(self) -> None:
-        """Complete the writes to files."""
-        training_loop.wait_for_saves()
-        for stream in list_streams(self.objects.values()):
-            with suppress(ValueError):  # closed
-                stream.flush()
+    def _describe(self, item: Any) -> Node:
+        if type(item) is SummaryCollector:
+            return Node((attributes(vars(item), COLLECTOR_STATE.__contains__),))
+        return describe_bounded(item, unread=self._excluded, limit=MAX_INSPECTED_BYTES)
 
     def take_snapshot(self) -> tuple[bytes, tuple[str, ...]]:
         """Return the changes since the baseline, and the paths of those that cannot be saved."""
-        delta = self.capture(self._excluded, reduce)
+        delta = self.capture(self._excluded, _reduce)
         return delta.data, delta.unrestorable
 
     def list_changes(self, data: bytes) -> list[tuple[Tracked, Any]]:
@@ -75,6 +73,10 @@ class CallbackObjects(ObjectGraph):
             return super()._resolve(key)
         text = self._folder.join(key["parts"])
         return Path(text) if key["is_path"] else text
+
+
+def _reduce(item: Any) -> Any:
+    return reduce_stream(item) if isinstance(item, io.IOBase) else reduce(item)
 
 
 def keep_memory(parameters: Mapping[str, Parameter]) -> None:

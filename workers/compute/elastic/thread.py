@@ -3,10 +3,12 @@
 The rank's thread and the script's thread take turns, so MindSpore never runs in both at once.
 """
 
+import math
+import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, wait
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -17,10 +19,13 @@ from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.script import running
+from workers.compute.script.ending import ScriptEnding
 
 Result = TypeVar("Result")
 STACK_BYTES = 256 << 20
 """MindSpore's compiler recurses deeply. Only the pages in use take memory."""
+FAILED_EXIT_SECONDS = 30.0
+"""How long the report of a script's failure waits for its threads and exit handlers."""
 
 
 class ScriptThread:
@@ -31,6 +36,10 @@ class ScriptThread:
         self.folder = folder
         self._requests = SimpleQueue[Callable[[], Any] | None]()
         self._reply: Future[Any] = Future()
+        self._ending = ScriptEnding()
+        self._is_aborted = False
+        self._kept: Iterable[Any] | None = None
+        """Set once the script continues after its training call."""
 
     def start(self) -> Any:
         """Run the script. Return the value with which it calls `pause`, or None if it ends first."""
@@ -49,14 +58,26 @@ class ScriptThread:
                 self._reply.set_result(request())
             except BaseException as error:  # noqa: BLE001 - the rank's thread raises it
                 self._reply.set_exception(error)
+        if self._is_aborted:
+            raise SystemExit(1)  # unlike the callback's own error, `except Exception` does not continue after this
 
     def call(self, function: Callable[[], Result]) -> Result:
         """Run a function in the paused script's thread. Raises ProgramError if the script's code fails."""
         return self._request(function)  # type: ignore[no-any-return]
 
-    def finish(self) -> None:
-        """Run the rest of the script. Raises ProgramError if it fails."""
+    def finish(self, kept: Iterable[Any]) -> None:
+        """Run the rest of the script, and end it. Raises ProgramError if it fails. `kept`: see `ScriptEnding.run`."""
+        self._kept = kept
         self._request(None)
+
+    def abort(self, kept: Iterable[Any]) -> None:
+        """End a script that is still paused, as an exception in its training call would."""
+        if self._kept is None:
+            self._kept = kept
+            self._is_aborted = True
+            self._reply = Future()
+            self._requests.put(None)
+            wait([self._reply], 2 * FAILED_EXIT_SECONDS)
 
     def list_frames(self, frame: FrameType | None) -> list[traceback.FrameSummary]:
         """Return the script's own frames of a stack, the innermost last."""
@@ -88,7 +109,7 @@ class ScriptThread:
             status = error.code if isinstance(error.code, int) else repr(error.code)
             raise ProgramError(Reason.of("script_exit", script=running.entry_name(self.argv), code=status))
         raise_if_fault(error)
-        print(format_traceback(error, self.folder, is_script=True), end="", flush=True)  # noqa: T201 - the job's log
+        print(format_traceback(error, self.folder, is_script=True), end="", file=sys.stderr, flush=True)  # noqa: T201
         frames = [
             each for each in traceback.extract_tb(error.__traceback__) if each.filename.startswith(f"{self.folder}/")
         ]
@@ -96,10 +117,19 @@ class ScriptThread:
         raise ProgramError(Reason.of("elastic_raised", where=where, why=running.summarize_error(error)))
 
     def _run(self) -> None:
+        self._ending.install()
+        failure = None
         try:
             running.run(self.argv, self.folder)
         except BaseException as error:  # noqa: BLE001 - the rank's thread raises it
             if not (isinstance(error, SystemExit) and error.code in (None, 0)):
-                self._reply.set_exception(error)
-                return
-        self._reply.set_result(None)
+                failure = error
+        try:
+            if self._kept is not None:  # before that, the script's files are not stored
+                self._ending.run(self._kept, math.inf if failure is None else FAILED_EXIT_SECONDS)
+        except BaseException as error:  # noqa: BLE001 - as above
+            failure = failure or error
+        if failure is None:
+            self._reply.set_result(None)
+        else:
+            self._reply.set_exception(failure)

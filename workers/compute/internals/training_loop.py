@@ -7,7 +7,7 @@ from typing import Any
 
 from mindspore import dataset as ds
 from mindspore import nn
-from mindspore.train import Model, serialization
+from mindspore.train import Model, RunContext, serialization
 from mindspore.train.callback import _checkpoint, _InternalCallbackParam
 
 MODEL_PARTS = (
@@ -85,6 +85,11 @@ def set_position(model: Model, epoch: int, step: int) -> None:
 def resume_training_mode(model: Model) -> None:
     """Undo the mode of the model's own evaluation, as the loop does before each step."""
     model._check_network_mode(model._train_network, True)
+
+
+def withdraw_stop(context: RunContext) -> None:
+    """Undo `request_stop`."""
+    context._stop_requested = False
 
 
 def count_overflow(model: Model, outputs: Any) -> None:

@@ -1,12 +1,10 @@
 """In-process execution of a script or module as `__main__`, with its working directory and import path."""
 
-import atexit
 import builtins
 import os
 import random
 import runpy
 import sys
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
@@ -78,12 +76,6 @@ def _run_module(name: str) -> None:
 def entry_name(argv: Sequence[str]) -> str:
     """Return the file or module that a command runs."""
     return argv[1] if argv[0] == "-m" else argv[0]
-
-
-def run_exit_handlers() -> None:
-    """Join threads and run exit handlers as the interpreter would, but stay alive to report the outcome."""
-    threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
 
 
 def summarize_error(error: BaseException) -> str:

@@ -1,0 +1,154 @@
+"""The files that an elastic script keeps open, which must continue when another rank's contents replace theirs."""
+
+import gzip
+import io
+import logging
+import os
+import sys
+import weakref
+import zlib
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from workers.data.descriptors import list_child_writers, list_own_writers
+from workers.data.file_tree import read_chunks
+from workers.snapshot.nodes import is_open
+from workers.snapshot.streams import (
+    ARCHIVE_TYPES,
+    FILE_TYPES,
+    OPEN_STREAMS,
+    find_streams,
+    list_handlers,
+    list_streams,
+)
+
+EVENT_WRITERS = "SummaryWriter", "LogWriter"
+"""TensorBoard's and VisualDL's writers, whose threads keep records for minutes."""
+GZIP_WINDOW = 16 + zlib.MAX_WBITS
+
+
+class OpenFiles:
+    """The open files in `root`, and the streams of `objects` that write to them."""
+
+    def __init__(self, root: Path, objects: Collection[Any]) -> None:
+        self._root = root.resolve()
+        self._objects = objects
+        self._opened: set[weakref.ref[Any]] | None = None
+        self._found = weakref.WeakSet[Any]()
+        """Weak, because a script may rely on a file being closed when its last reference goes."""
+
+    def flush(self) -> None:
+        """Write what the streams have buffered."""
+        writers = [item for item in self._objects if type(item).__name__ in EVENT_WRITERS]
+        for item in (*writers, *list_handlers(), *list_streams(self._objects), *self._list_streams()):
+            with suppress(AttributeError, ValueError, BrokenPipeError):  # it cannot be flushed, or is closed
+                item.flush()
+
+    def _list_streams(self) -> list[Any]:
+        """A stream such as gzip's wraps a result of `open`, so the slow search is needed only after one is added."""
+        opened = OPEN_STREAMS.list_recorded()
+        if self._opened is None or not self._opened.issuperset(map(weakref.ref, opened)):
+            self._opened = set(map(weakref.ref, opened))
+            self._found = weakref.WeakSet(find_streams(self._objects))
+        return [*self._found, *opened]
+
+    def read_positions(self) -> dict[str, int]:
+        """Return the offset of each open file, for `resume`."""
+        own = (each for each in list_own_writers() if each.path.is_relative_to(self._root))
+        return {self._name(each.path): each.position for each in own}
+
+    def resume(self, rewritten: Collection[Path], positions: Mapping[str, int]) -> list[str]:
+        """Continue the files that now have other contents, and name those whose writers depend on the old ones."""
+        for each in list_own_writers():
+            if each.path in rewritten or self._name(each.path) in positions:
+                os.lseek(each.number, positions.get(self._name(each.path), each.path.stat().st_size), os.SEEK_SET)
+        unopened = (each for each in list_handlers() if isinstance(each, logging.FileHandler) and each.stream is None)
+        for handler in unopened:
+            if self._name(Path(handler.baseFilename)) in positions:
+                handler.mode = "a"  # with `delay`, its first record would empty the file
+        streams = find_streams(self._objects) if rewritten else []
+        broken = {*_list_unknown_writers([*streams, *OPEN_STREAMS.list_recorded()])}
+        for stream in streams:
+            path = _locate(stream)
+            if isinstance(stream, ARCHIVE_TYPES) and path in rewritten and not _resume_archive(stream, path):
+                broken.add(path)
+        return sorted(path.name for path in broken.intersection(rewritten))
+
+    def _name(self, path: Path) -> str:
+        return ascii(os.path.relpath(path, self._root))  # MessagePack cannot hold a name that is not UTF-8
+
+
+def _list_unknown_writers(streams: Iterable[Any]) -> Iterable[Path]:
+    """Yield the files of native code that may keep a part in memory, as HDF5 does, and of children with own offsets."""
+    own = list_own_writers()
+    known = set(map(_locate, streams))
+    has_random_access = (each for each in own if each.flags & (os.O_ACCMODE | os.O_APPEND) == os.O_RDWR)
+    yield from {each.path for each in has_random_access} - known
+    inherited = {each.path for each in own}
+    yield from {each.path for each in list_child_writers() if not each.flags & os.O_APPEND} - inherited
+
+
+def _locate(stream: Any) -> Path:
+    """Return the file behind a stream, or an empty path."""
+    file = getattr(stream, "fp", None) or getattr(stream, "fileobj", None) or stream
+    with suppress(AttributeError, OSError, ValueError):
+        return Path(f"/proc/self/fd/{file.fileno()}").readlink()
+    return Path()
+
+
+def _resume_archive(stream: Any, path: Path) -> bool:
+    """Continue the last member of a gzip file, which ends at a flush. Return False for any other format."""
+    if not isinstance(stream, gzip.GzipFile):
+        return False
+    try:
+        state = _measure_open_member(path)
+    except zlib.error:
+        return False
+    if state is None:
+        return False
+    vars(stream)["crc"], vars(stream)["size"] = state
+    vars(stream)["compress"] = zlib.compressobj(zlib.Z_BEST_COMPRESSION, wbits=-zlib.MAX_WBITS)  # with no old window
+    return True
+
+
+def _measure_open_member(path: Path) -> tuple[int, int] | None:
+    """Return the checksum and the size of the data in a gzip file's last member, or None if it is closed."""
+    state = None
+    with path.open("rb") as file:
+        for chunk in read_chunks(file, path.stat().st_size):
+            rest = chunk
+            while rest:
+                if state is None:
+                    member = zlib.decompressobj(GZIP_WINDOW)
+                    state = 0, 0
+                data = member.decompress(rest)
+                state = None if member.eof else (zlib.crc32(data, state[0]), state[1] + len(data))
+                rest = member.unused_data
+    return state
+
+
+def reduce_stream(item: Any) -> Any:
+    """Pickle a file that a callback has opened for writing as its path and offset. See `Pickler.reducer_override`."""
+    if type(item) not in FILE_TYPES or item in (sys.stdout, sys.stderr):
+        return NotImplemented
+    buffer = getattr(item, "buffer", item)
+    if type(buffer) not in FILE_TYPES:
+        return NotImplemented
+    encoding = getattr(item, "encoding", None)
+    if not is_open(item):
+        return _reopen_stream, (os.devnull, "a", encoding, None)
+    path = _locate(item)
+    if not path.is_file():
+        return NotImplemented
+    return _reopen_stream, (str(path), "a+" if "a" in buffer.mode else "r+", encoding, buffer.tell())
+
+
+def _reopen_stream(path: str, mode: str, encoding: str | None, position: int | None) -> io.IOBase:
+    stream: Any = open(path, mode if encoding else f"{mode}b", encoding=encoding)  # noqa: PTH123, SIM115 - the script's
+    if position is None:
+        stream.close()
+    else:
+        stream.seek(position)
+    return stream  # type: ignore[no-any-return]
