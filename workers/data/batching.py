@@ -58,8 +58,10 @@ class Batcher:
 class BatchNode:
     """The node for a batch operation that is not the job's. Each of its rows is a whole batch."""
 
-    def __init__(self, below: Rows, operation: Any) -> None:
+    def __init__(self, below: Rows, operation: Any, repeats: int) -> None:
+        """`repeats` is the number of passes in one of the epochs that `BatchInfo` counts."""
         self.below = below
+        self._repeats = repeats
         self._operation = operation
         self._batcher = Batcher(operation)
 
@@ -74,7 +76,7 @@ class BatchNode:
     def row(self, index: int, epoch: int) -> Row:
         """See Rows."""
         rows = [self.below.row(position, epoch) for position in self._list_positions(index)]
-        return self._batcher.join(rows, BatchInfo(lambda: epoch, lambda: index))
+        return self._batcher.join(rows, BatchInfo(lambda: epoch // self._repeats, lambda: index))
 
     def _list_positions(self, index: int) -> range:
         size = self._operation.batch_size

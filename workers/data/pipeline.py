@@ -77,6 +77,8 @@ class Pipeline:
         self._seed = int(config.get_seed())
         self._shuffle = True
         self._scope = Scope.EPOCH
+        self._repeats = 1
+        """The passes in one of MindSpore's epochs, due to repeat() after batch(). An endless one counts as one."""
         self.orders: dict[tuple[str, ...], None] = {}
         """The column names of the rows that have been read. They may differ between the inputs of a concat()."""
         self._root, self._batches = self._split(dataset)
@@ -119,7 +121,7 @@ class Pipeline:
 
     def form_batch(self, rows: Sequence[Row], first: int, epoch: int, seed: int) -> tuple[Any, ...]:
         """Run the batch operation and those after it on rows, of which the first has the index `first`."""
-        info = BatchInfo(lambda: epoch, partial(self._number_batch, first, epoch, seed))
+        info = BatchInfo(lambda: epoch // self._repeats, partial(self._number_batch, first, epoch, seed))
         [batch] = rows if self._batcher is None else [self._batcher.join(rows, info)]
         for node in self._batch_nodes:
             batch = node.apply(batch)

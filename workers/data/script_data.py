@@ -57,6 +57,9 @@ class ScriptPipeline(Pipeline):
         self.batch_size = int(self._batches[0].batch_size) if self._batcher else 1
         self._seed = seed
         self._shuffle = False
+        self._repeats = math.prod(
+            abs(each.count) for each in self._batches if isinstance(each, operations.RepeatDataset)
+        )
         self._shared: dict[int, Source] = {}
 
     @staticmethod
@@ -81,7 +84,7 @@ class ScriptPipeline(Pipeline):
 
     @cached_property
     def _rows(self) -> Rows:
-        need = Need(Order.EXACT, Scope.EPOCH)
+        need = Need(Order.EXACT, Scope.EPOCH, self._repeats)
         trees = {each: builder.build(self._split(each)[0], need) for each, builder in self._builders.items()}
         parts = [self._reorder(trees[each], worker) for worker, each in enumerate(self.worker_pipelines)]
         multiple = self.batch_size if self.drops_remainder else 1
@@ -123,11 +126,14 @@ class ScriptPipeline(Pipeline):
     def configure(self, **options: Any) -> None:
         """Do nothing: the script has decided how its data is read."""
 
-    def count_steps(self) -> int:
-        """Return the batches of one worker in one of the script's epochs. An endless repeat() counts as one pass."""
+    def count_pass_steps(self) -> int:
+        """Return the batches of one worker in one pass, which is an epoch of the job."""
         rows = len(self) // len(self.worker_pipelines)
-        passes = math.prod(max(1, each.count) for each in self._batches if isinstance(each, operations.RepeatDataset))
-        return int(passes) * (count_batches(self._batches[0], rows) if self._batcher else rows)
+        return count_batches(self._batches[0], rows) if self._batcher else rows
+
+    def count_steps(self) -> int:
+        """Return the batches of one worker in one of the script's epochs."""
+        return self._repeats * self.count_pass_steps()
 
 
 @dataclass(frozen=True, slots=True)

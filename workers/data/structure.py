@@ -88,6 +88,8 @@ class Need:
 
     order: Order
     scope: Scope
+    repeats: int = 1
+    """How often they read it in one of MindSpore's epochs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,9 +165,10 @@ class TreeBuilder:
             case operations.MapDataset() | operations.RenameDataset() | operations.ProjectDataset():
                 return self.build_columns(dataset, self._build_input(dataset, need))
             case operations.BatchDataset() | operations.PaddedBatchDataset():
-                return BatchNode(self._build_input(dataset, need), dataset)
+                return BatchNode(self._build_input(dataset, need), dataset, need.repeats)
             case operations.RepeatDataset():
                 trees = dataset.count if has_random_order(dataset) else 1
+                need = replace(need, repeats=need.repeats * dataset.count)
                 return RepeatNode([self._build_input(dataset, need) for _ in range(trees)] * (dataset.count // trees))
             case operations.TakeDataset() | operations.SkipDataset():
                 return self._build_range(dataset, need)
@@ -252,7 +255,7 @@ class TreeBuilder:
         child = dataset.children[0]
         if _is_split_shuffle(dataset):
             is_permuted = self._permutes and need.order is not Order.ANY
-            need = Need(Order.FIXED if is_permuted else need.order, Scope.SPLIT)
+            need = Need(Order.FIXED if is_permuted else need.order, Scope.SPLIT, need.repeats)
         if need.order is Order.ANY:
             return self.build(child, need)
         if need.order is Order.FIXED:

@@ -5,7 +5,7 @@ recorded outputs of the later steps. Each checkpoint has a copy of both, to whic
 """
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
@@ -23,14 +23,12 @@ from workers.common.wire.reports import Record
 from workers.compute.elastic.adoption import HISTORY, HISTORY_STEPS, AdoptedScript, adopt_script
 from workers.compute.elastic.objects import CallbackObjects, keep_memory
 from workers.compute.elastic.open_files import OpenFiles
-from workers.compute.elastic.training_objects import TrainingObjects
 from workers.compute.internals import summaries, training_loop
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.records import NO_RECORDS
-from workers.numerics.state import State
+from workers.rank.callback_guard import CallbackGuard, digest_each
 from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook, ReducedStep
-from workers.rank.resuming import digest_tensors
 from workers.rank.saving import retry_write
 from workers.rank.script_files import ScriptFiles, Source, find_source
 from workers.rank.state_sync import undoing
@@ -42,8 +40,6 @@ PROGRESS_FILE = "callbacks.msgpack"
 SLOW_SECONDS = 0.25
 """Callbacks that take this long probably evaluate, so a successor must not repeat them with later weights."""
 STORE_SECONDS = 60.0
-INSPECTED_BOUNDARIES = 3
-"""After this many, the Python objects are compared only at the end of an epoch, and before the state is stored."""
 
 
 class Effects(msgspec.Struct, frozen=True):
@@ -82,9 +78,6 @@ class Leader:
         self._loop = script.callbacks
         self.generation = -1
         """The generation in which this rank last became the leader."""
-        self._inspections = INSPECTED_BOUNDARIES
-        self._is_unchecked = False
-        """Whether the script's code has run since the Python objects were compared."""
 
     def enter(self, generation: Generation) -> bool:
         """Lead a generation. Load the stored state unless this rank's is the latest. Return False if it is missing."""
@@ -116,12 +109,13 @@ class Leader:
 
     def _begin(self) -> None:
         keep_memory(self._model.parameters)
-        self._training = TrainingObjects(self._loop)
-        with self._guarding():
+        self._guard = CallbackGuard(self._script)
+        with self._guard.guarding(self._generation, is_entering=True):
             self._script.thread.call(self._loop.begin)
-        self._inspect()
+        if self._rank_state.state.step:
+            self._script.training.accept_initialized()
         self._loop.wrap_network()
-        self._objects = CallbackObjects(self._loop, self._training, self._script.workspace.folder)
+        self._objects = CallbackObjects(self._loop, self._script.training, self._script.workspace.folder)
         self._open_files = OpenFiles(self._script.workspace.folder.parent, self._objects.objects.values())
 
     def _flush(self) -> None:
@@ -170,13 +164,13 @@ class Leader:
         progress = self._progress
         if progress.step >= step:
             return progress.effects.get(step, Effects())
-        if self._rank_state.is_done:
-            self._inspect()  # what the last callbacks change cannot affect a step
+        is_first = progress.step == step - 1 and not progress.is_open
         if runs_user_code or progress.step < step - 1:
-            with self._guarding():
+            with self._guard.guarding(self._generation, is_entering=is_first):
                 is_slow, stops = self._cross_boundaries(step)
         else:
             is_slow, stops = self._cross_boundaries(step)
+        self._guard.check_modes(self._generation, is_first=is_first, is_last=not progress.is_open)
         metrics, has_read_weights = self._loop.take_results()
         if metrics or stops:
             progress.effects[step] = Effects(metrics, stops)
@@ -184,8 +178,6 @@ class Leader:
         is_old = step - stored_step >= HISTORY_STEPS or time.monotonic() - stored_time >= STORE_SECONDS
         if has_read_weights or stops or is_old or (is_slow and runs_user_code):
             self.store()
-        elif self._inspections > 0 or self._loop.is_epoch_end(step):
-            self._inspect()
         return progress.effects.get(step, Effects())
 
     def _cross_boundaries(self, last: int) -> tuple[bool, bool]:
@@ -206,57 +198,18 @@ class Leader:
             self._progress.is_open = not (stops or is_last)
         return time.monotonic() - began >= SLOW_SECONDS, stops
 
-    @contextmanager
-    def _guarding(self) -> Iterator[None]:
-        """Raise ProgramError if the script's code within the context changes a parameter or a cell's mode."""
-        if not self._is_unchecked:
-            self._training.accept_changes()
-        self._is_unchecked = not self._rank_state.is_done
-        before = _digest_each(self._rank_state.state)
-        with self._lending():
-            yield
-        if changed := [name for name, digest in _digest_each(self._rank_state.state).items() if digest != before[name]]:
-            self._refuse(abridge(changed))
-        is_over = self._rank_state.is_done or self._loop.context.get_stop_requested()
-        if not is_over and (name := self._training.restore_modes()):
-            self._refuse(name, "elastic_callback_mode")
-
-    @contextmanager
-    def _lending(self) -> Iterator[None]:
-        """Let the script use the parameters. A callback may swap in averaged weights, which no checkpoint may read."""
-        self._generation.fence()
-        self._model.transfer.flush()
-        with self._loop.pausing_training():
-            yield
-
-    def _inspect(self) -> None:
-        """Raise ProgramError if the script's code has changed an object that the training reads."""
-        self._inspections -= 1
-        if not self._is_unchecked:
-            return
-        self._is_unchecked = False
-        if detached := self._model.transfer.detached():
-            self._refuse(abridge(detached))
-        if name := self._training.find_change():
-            self._refuse(name)
-
-    def _refuse(self, what: str, code: str = "elastic_callback_changes") -> None:
-        names = self._loop.name_custom() or self._loop.call.where
-        step = self._rank_state.state.step
-        raise ProgramError(Reason.of(code, names=names, what=what, step=step))
-
     def finish(self) -> Effects:
         """Run the rest of the script once. It may load other weights, but another generation would need these."""
         progress = self._progress
         state = self._rank_state.state
         if progress.final is None:
-            before = _digest_each(state)
+            before = digest_each(state)
             with undoing(lambda: [state.arrays[name] for name in state.names]):
-                with self._lending():
+                with self._guard.lending(self._generation):
                     self._script.thread.call(self._loop.end)
                     self._script.thread.finish(self._objects.objects.values())
                     summaries.close_summaries()
-                has_other_weights = _digest_each(state) != before
+                has_other_weights = digest_each(state) != before
             metrics, _ = self._loop.take_results()
             progress.final = Effects({} if has_other_weights else metrics)
             self.store()
@@ -265,7 +218,6 @@ class Leader:
     def store(self) -> None:
         """Make the callbacks' state and files durable."""
         progress = self._progress
-        self._inspect()
         self._rank_state.page.enter(Activity.SAVE, self._rank_state.state.step)
         self._flush()
         if progress.final is None:
@@ -397,11 +349,6 @@ class ScriptHook(Hook):
         rank_state.evaluation = rank_state.evaluation | effects.metrics
         for name, value in effects.metrics.items():
             rank_state.record(self._generation.plan, "reading", name, value)
-
-
-def _digest_each(state: State) -> Mapping[str, object]:
-    arrays = state.on_device
-    return digest_tensors(state, state.names) if arrays is None else arrays.digest_all(state.names)
 
 
 @contextmanager

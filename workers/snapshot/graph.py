@@ -77,7 +77,7 @@ class ObjectGraph:
             self._opaque.append(path)
         for index, state in enumerate(node.states):
             value = state.read()
-            self.tracked[path, index] = Tracked(_identity(item), state, _summarize(value))
+            self.tracked[path, index] = Tracked(_identity(item), state, summarize(value))
             yield from _list_children(path, item, value)
         yield from ((f"{path}.{name}", child) for name, child in node.links.items())
 
@@ -248,15 +248,17 @@ def _list_children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]
             yield f"{path}[{label}]", child
 
 
-def _summarize(value: Any) -> Any:
+def summarize(value: Any) -> Any:
+    """Return the result of `State.read` in a form that later changes do not affect."""
     return array_digest(value) if isinstance(value, np.ndarray) else value
 
 
-def _is_same(old: Any, new: Any) -> bool:
+def is_same(old: Any, new: Any) -> bool:
+    """Return whether two values are one object, or equal constants."""
     if old is new or type(old) is not type(new):
         return old is new
     if isinstance(old, tuple):
-        return len(old) == len(new) and all(map(_is_same, old, new))
+        return len(old) == len(new) and all(map(is_same, old, new))
     return isinstance(old, ATOMS) and bool(old == new)
 
 
@@ -268,12 +270,12 @@ def _find_change(tracked: Tracked) -> Any:
         changed = {
             name: value
             for name, value in new.items()
-            if name in tracked.state.pinned or not _is_same(old.get(name, Deleted.ATTRIBUTE), value)
+            if name in tracked.state.pinned or not is_same(old.get(name, Deleted.ATTRIBUTE), value)
         }
         deleted = dict.fromkeys(old.keys() - new.keys(), Deleted.ATTRIBUTE)
         return (changed | deleted) or None
     if isinstance(new, list):
-        return None if len(old) == len(new) and all(map(_is_same, old, new)) else new
-    if old == _summarize(new):
+        return None if len(old) == len(new) and all(map(is_same, old, new)) else new
+    if old == summarize(new):
         return None
     return new.view() if isinstance(new, np.ndarray) else new  # the array itself would be pickled as its path

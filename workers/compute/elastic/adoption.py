@@ -19,6 +19,7 @@ from workers.compute.elastic.interception import TrainCall, intercept_training
 from workers.compute.elastic.last_worker import LastWorker
 from workers.compute.elastic.splitting import CellSplitter, Split
 from workers.compute.elastic.thread import ScriptThread
+from workers.compute.elastic.training_objects import TrainingObjects
 from workers.compute.elastic.workspace import Workspace
 from workers.compute.elastic.world import World
 from workers.compute.internals.training_loop import get_train_network
@@ -48,6 +49,7 @@ class AdoptedScript:
     workspace: Workspace
     callbacks: CallbackLoop
     split: Split
+    training: TrainingObjects
 
 
 def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
@@ -61,6 +63,7 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
     last_worker = LastWorker(work, _run_to_training)
     workspace, thread, world, call = _run_to_training(work, is_reference=is_reference)
     refuse_callbacks(call)
+    training = TrainingObjects(call)
     cell = get_train_network(call.model).set_train()
     if is_cpu_target() and any(isinstance(each, CONVOLUTIONS) for _, each in cell.cells_and_names()):
         avoid_reference_convolution()
@@ -76,9 +79,9 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
         split.program.optimizer.keep_initial_state()  # type: ignore[attr-defined]
     history = Parameter(np.zeros((HISTORY_STEPS, len(split.followed)), np.float32), HISTORY, requires_grad=False)
     program = replace(split.program, dataset=data.dataset, extra_state=[*split.program.extra_state, history])
-    callbacks = CallbackLoop(call, thread, world, splitter.network, epoch_steps, read_batch)
+    callbacks = CallbackLoop(call, thread, world, splitter.network, data, read_batch, work.seed)
     adopt(program, [*_list_notes(work, world, splitter), *data.notes, *callbacks.list_notes(split.outputs)])
-    return AdoptedScript(work, thread, workspace, callbacks, split)
+    return AdoptedScript(work, thread, workspace, callbacks, split, training)
 
 
 def _run_to_training(

@@ -6,9 +6,9 @@ A boundary is named by the number of completed steps. Its callbacks end one step
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from numbers import Real
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 from mindspore import Tensor, nn, train
@@ -17,6 +17,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.cells import flatten_outputs
+from workers.compute.elastic.generators import BEGIN, END, CallbackGenerators
 from workers.compute.elastic.interception import TrainCall
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import World
@@ -24,6 +25,7 @@ from workers.compute.internals import training_loop
 from workers.compute.rng.dropout import KEY_PREFIX
 from workers.compute.script.objects import describe_references
 from workers.compute.script.state import list_names_in_code
+from workers.data.script_data import WorkerData
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.snapshot.graph import ObjectGraph
 
@@ -50,26 +52,32 @@ class CallbackLoop:
         script: ScriptThread,
         world: World,
         network: nn.Cell,
-        epoch_steps: int,
+        data: WorkerData,
         read_batch: Callable[[int], Any],
+        seed: int,
     ) -> None:
         self.call = call
         self._world = world
         self._script = script
-        self._epoch_steps = epoch_steps
-        self._read_batch = read_batch
+        self.network = network
+        self._epoch_steps = call.sink_size or data.batch_count
+        self.pass_steps = data.dataset.count_pass_steps()
+        self.read_batch = read_batch
         self._manager = call.arguments["list_callback"]
         self._params = call.arguments["cb_params"]
         self._is_sink = call.sink_size is not None
-        self._stride = epoch_steps if self._is_sink and is_graph_mode() else 1
+        self._stride = self._epoch_steps if self._is_sink and is_graph_mode() else 1
         """The steps between two calls of a step callback."""
         self.context = train.RunContext(self._params)
+        self.memory = self.context.muster_memory = SimpleNamespace(generators=None, modes=())
+        """What the callbacks have left in the global generators and the cells. It is stored with their own state."""
+        self._generators = CallbackGenerators(seed, self.memory)
         self.items = training_loop.list_callbacks(self._manager)
-        self._custom = [item for item in self.items if not _is_observer(item)]
-        self._has_custom_steps = any(_overrides(item, STEP_METHODS) for item in self._custom)
-        self._has_custom_epochs = any(_overrides(item, EPOCH_METHODS) for item in self._custom)
-        names = list_names_in_code(ObjectGraph({"callbacks": self._custom}, describe_references))
-        has_summary = any(isinstance(item, train.SummaryCollector) for item in self._custom)
+        self.custom = [item for item in self.items if not _is_observer(item)]
+        self._has_custom_steps = any(_overrides(item, STEP_METHODS) for item in self.custom)
+        self._has_custom_epochs = any(_overrides(item, EPOCH_METHODS) for item in self.custom)
+        names = list_names_in_code(ObjectGraph({"callbacks": self.custom}, describe_references))
+        has_summary = any(isinstance(item, train.SummaryCollector) for item in self.custom)
         self._reads_batches = has_summary or "train_dataset_element" in names
         self._reads_outputs = "net_outputs" in names
         self.metrics: dict[str, float] = {}
@@ -89,7 +97,7 @@ class CallbackLoop:
 
     def name_custom(self) -> str:
         """Name the callbacks that may change the training, with their lines."""
-        return ", ".join(dict.fromkeys(map(self._name, self._custom)))
+        return ", ".join(dict.fromkeys(map(self._name, self.custom)))
 
     def is_epoch_end(self, step: int) -> bool:
         """Return whether a boundary lies between two epochs."""
@@ -98,7 +106,7 @@ class CallbackLoop:
     def runs_user_code(self, step: int) -> bool:
         """Return whether a boundary may evaluate, stop or change the training."""
         if self.is_epoch_end(step):
-            return bool(self._custom) or self.call.arguments["valid_infos"][0] is not None
+            return bool(self.custom) or self.call.arguments["valid_infos"][0] is not None
         return self._has_custom_steps and self._stride == 1
 
     def begin(self) -> None:
@@ -106,15 +114,18 @@ class CallbackLoop:
         self._params.dataset_sink_mode = self._is_sink
         if self._is_sink:
             self._params.sink_size = self.call.sink_size
-        self._manager.on_train_begin(self.context)
+        with self._generators.lending(BEGIN):
+            self._manager.on_train_begin(self.context)
 
     def cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         """Run the callbacks of a boundary, and return whether they stop the training. The first has no outputs."""
-        sys.setprofile(self._watch_call)
-        try:
-            return self._cross(step, build_outputs, is_last=is_last)
-        finally:
-            sys.setprofile(None)
+        may_draw = build_outputs is None or self.runs_user_code(step)
+        with self._generators.lending(step) if may_draw else nullcontext():
+            sys.setprofile(self._watch_call)
+            try:
+                return self._cross(step, build_outputs, is_last=is_last)
+            finally:
+                sys.setprofile(None)
 
     def _cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         is_due = step % self._stride == 0
@@ -137,7 +148,8 @@ class CallbackLoop:
         self._world.is_training = True
 
     def end(self) -> None:
-        """End the training."""
+        """End the training. The code after it continues with the same generators."""
+        self._generators.seed(END)
         self._manager.on_train_end(self.context)
 
     def take_results(self) -> tuple[dict[str, float], bool]:
@@ -151,6 +163,8 @@ class CallbackLoop:
         self._params.cur_epoch_num = self.call.arguments["initial_epoch"] + index + 1
         training_loop.set_position(self.call.model, self._params.cur_epoch_num, 0)
         self._manager.on_train_epoch_begin(self.context)
+        if self._is_sink:  # as MindSpore's loop does
+            training_loop.get_train_network(self.call.model).set_train()
 
     def _begin_step(self, index: int) -> None:
         params = self._params
@@ -160,7 +174,8 @@ class CallbackLoop:
         if self._reads_batches:
             watch = sys.getprofile()
             sys.setprofile(None)  # the loader's own checks visit the network
-            params.train_dataset_element = self._read_batch(index)
+            with self._generators.ignoring_seeds():
+                params.train_dataset_element = self.read_batch(index)
             sys.setprofile(watch)
         self._manager.on_train_step_begin(self.context)
         training_loop.resume_training_mode(self.call.model)

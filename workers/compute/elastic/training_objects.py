@@ -1,26 +1,49 @@
-"""The Python objects that the training of an elastic script reads, which its callbacks must not change."""
+"""The Python objects that the training of an elastic script reads, which its callbacks must not change.
 
+They are compared before and after each call of the user's callbacks. The bulk of a dataset would make that slow, so
+between two steps of an epoch it is compared only if a callback can reach it, and large arrays are read-only instead.
+"""
+
+import os
+from collections import deque
 from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore import dataset as ds
 
-from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop
+from workers.compute.elastic.interception import TrainCall
+from workers.compute.elastic.readings import (
+    MISSING,
+    Change,
+    Key,
+    Reading,
+    list_changes,
+    list_names_in_class,
+    read_baseline,
+    read_objects,
+)
 from workers.compute.internals import training_loop
+from workers.compute.internals.cells import HOOKS
 from workers.compute.rng.substitution import REPLACED
-from workers.compute.script.objects import describe
+from workers.compute.script.objects import DATASET_PARTS, describe, describe_references
 from workers.compute.script.state import list_names_in_code
+from workers.numerics.state import Array
 from workers.snapshot.graph import ObjectGraph
-from workers.snapshot.nodes import Node
+from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, State, attributes
 
-MAX_ARRAY_BYTES = 16 << 20
-"""A larger array of the training is taken for a dataset, and is not read. Callbacks may keep larger ones."""
+PROTECTED_BYTES = 16 << 20
+"""A larger array is read-only while callbacks run."""
+BULK_BYTES = 64 << 10
+BULK_LENGTH = 256
+DATASET_INPUTS = frozenset(DATASET_PARTS) - {"batch_size"}
+"""The attributes through which a callback can get from a pipeline to its data."""
 
 
-def describe_bounded(item: Any, unread: Collection[int] | None = None, limit: int = MAX_ARRAY_BYTES) -> Node:
+def describe_bounded(item: Any, unread: Collection[int] | None = None, limit: int = MAX_INSPECTED_BYTES) -> Node:
     """Return the node of an object, without the values of the parameters in `unread`, or else of all."""
     if isinstance(item, np.ndarray | Tensor) and item.nbytes > limit and not isinstance(item, Parameter):
         return Node()
@@ -31,40 +54,203 @@ def describe_bounded(item: Any, unread: Collection[int] | None = None, limit: in
 class TrainingObjects:
     """What the training cell and the dataset can read. A change would reach only the rank that runs the callbacks."""
 
-    def __init__(self, loop: CallbackLoop) -> None:
-        cell = training_loop.get_train_network(loop.call.model)
-        roots = {"network": cell, "dataset": loop.call.arguments["train_dataset"], "dropout": (*REPLACED.values(),)}
-        self.graph = ObjectGraph(roots, describe_bounded)
-        self._names = list_names_in_code(self.graph)
-        self._sizes = {path: len(item) for path, item in self.graph.objects.items() if isinstance(item, dict)}
-        self._accepted: set[str] = set()
-        self._cells = [(path, item) for path, item in self.graph.objects.items() if isinstance(item, nn.Cell)]
-        self._modes = [(item.training, item.phase) for _, item in self._cells]
+    graph: ObjectGraph
 
-    def accept_changes(self) -> None:
-        """Ignore what has changed so far, such as an attribute that each forward pass sets."""
-        self._accepted.update(self._list_changes())
+    def __init__(self, call: TrainCall) -> None:
+        """Create it before the network and the dataset first run, to learn what they change themselves."""
+        self._roots = {
+            "network": training_loop.get_train_network(call.model),
+            "dataset": call.arguments["train_dataset"],
+        }
+        self._unused: ObjectGraph | None = ObjectGraph(self._roots, _describe_outline)
+        self._scratch: set[tuple[int, Any]] = set()
+        """(Owner's id, member) of what may change: the callbacks' own keys, and what the training itself writes."""
+        self._caches: set[int] = set()
+        """The ids of the dicts to which the training adds keys."""
+        self._initialized: set[tuple[int, Any]] = set()
+        """The attributes that the first forward passes have set."""
 
-    def find_change(self) -> str:
-        """Name something that has changed, or return ""."""
-        return next((name for name in self._list_changes() if name not in self._accepted), "")
+    def begin(self, loop: CallbackLoop) -> None:
+        """Begin to watch, on the rank that runs the callbacks."""
+        roots = self._roots | {"backbone": loop.network, "dropout": (*REPLACED.values(),), "os.environ": os.environ}
+        self.graph = ObjectGraph(roots, _describe_training)
+        self.names = list_names_in_code(self.graph)
+        """The names and string constants in the user's code that the training can run."""
+        self._strings = {value for owner, value in self.graph.baseline_values() if _is_setting(owner, value)}
+        self._last = read_baseline(self.graph)
+        self._learn_from_startup()
+        reached = _find_reached(loop.custom, self.graph)
+        self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, _describe_outline), reached)
+        self._protected = _list_protected(self.graph.objects.values(), reached)
 
-    def restore_modes(self) -> str:
-        """Undo `set_train`, which a compiled graph ignores. Name a cell whose mode would matter, or return ""."""
-        changed = ""
-        for (path, cell), (is_training, phase) in zip(self._cells, self._modes, strict=True):
-            if cell.training != is_training:
-                cell.add_flags(training=is_training)
-                changed = changed or path
-            if cell.phase != phase:
-                cell.phase = phase
-        return "" if is_graph_mode() else changed
+    def _learn_from_startup(self) -> None:
+        unused, self._unused = self._unused, None
+        assert unused is not None, "a rank begins once"
+        for change in list_changes(unused, read_baseline(unused), read_objects(unused)):
+            self._note_cache(change)
+            if isinstance(change.owner, nn.Cell) and not isinstance(change.new, nn.Cell):
+                self._initialized.add((id(change.owner), change.member))
 
-    def _list_changes(self) -> Iterator[str]:
-        for path, change in self.graph.find_changes():
-            item = self.graph.objects[path]
-            if isinstance(change, dict):
-                is_read = isinstance(item, nn.Cell | Parameter | ds.Dataset)
-                yield from (f"{path}.{name}" for name in change if is_read or name in self._names)
-            elif not (isinstance(item, dict) and len(item) > self._sizes[path]):  # a cache grows
-                yield path
+    def accept_initialized(self) -> None:
+        """Take those for scratch values. A rank that takes over evaluates before it has seen a step change them."""
+        self._scratch |= self._initialized
+
+    @contextmanager
+    def watching(self, *, is_between_epochs: bool) -> Iterator[list[str]]:
+        """Yield a list, which afterwards names the changes within the context that the training could read."""
+        keys = None if is_between_epochs else self._step_keys
+        before = self._read_after_training(keys)
+        changed: list[str] = []
+        with _protecting(self._protected):
+            yield changed
+        after = read_objects(self.graph, keys)
+        self._last |= after
+        for change in list_changes(self.graph, before, after):
+            if self._is_read(change):
+                changed.append(change.label)
+            elif change.is_entry:  # it is an old key from now on
+                self._scratch.add((id(change.owner), change.member))
+
+    @property
+    def protects_arrays(self) -> bool:
+        """Whether a callback's write to an array can raise an error."""
+        return bool(self._protected)
+
+    def _read_after_training(self, keys: Collection[Key] | None) -> Reading:
+        reading = read_objects(self.graph, keys)
+        for change in list_changes(self.graph, self._last, reading):
+            self._note_cache(change)
+            self._scratch.add((id(change.owner), change.member))
+        return reading
+
+    def _note_cache(self, change: Change) -> None:
+        """A successor also sees the keys that it has restored with the callbacks' state, which are plain names."""
+        is_name = isinstance(change.member, str) and change.member.isidentifier()
+        if change.is_entry and change.old is MISSING and not (is_name and self._is_record(change.owner)):
+            self._caches.add(id(change.owner))
+
+    def _is_read(self, change: Change) -> bool:
+        owner = change.owner
+        if (id(owner), change.member) in self._scratch:
+            return False
+        if change.is_entry:
+            return change.old is not MISSING or self._reads_new_key(change)
+        if change.member is MISSING or isinstance(owner, nn.Cell | Parameter | ds.Dataset):
+            return True
+        is_in_class = not isinstance(owner, type) and change.member in list_names_in_class(type(owner))
+        return is_in_class or change.member in self.names or change.member in self._strings
+
+    def _reads_new_key(self, change: Change) -> bool:
+        """A new key is harmless in a cache, and in a dict from which the training reads other keys by name."""
+        key = change.member
+        if id(change.owner) in self._caches:
+            return key in self.names
+        if not isinstance(key, str) or key in self.names or key in self._strings:
+            return True
+        return not self._is_record(change.owner) and self._is_named(change.key[0])
+
+    def _is_record(self, entries: dict[Any, Any]) -> bool:
+        return not self.names.isdisjoint(entries)
+
+    def _is_named(self, path: str) -> bool:
+        """Return whether the training's code may use this object. A cell may keep a config that only built it."""
+        name = path.rpartition(".")[2]
+        if not name.isidentifier() or name == "cell_contents" or name in self.names:
+            return True
+        return any(name in list_names_in_class(kind) for kind in set(map(type, self.graph.objects.values())))
+
+
+def _describe_training(item: Any) -> Node:
+    if item is os.environ:
+        return Node((attributes(os.environ),))
+    if _is_large(item) and not _find_base(item).flags.writeable:  # a memory-mapped file
+        return Node()
+    node = describe_bounded(item)
+    if not isinstance(item, nn.Cell):
+        return node
+    namespace = vars(item)  # MindSpore creates a table of hooks at its first use
+    hooks = State(lambda: [hook for name in HOOKS if (table := namespace.get(name)) for hook in table.values()])
+    return Node((*node.states, hooks), node.links)
+
+
+def _describe_outline(item: Any) -> Node:
+    """Return a node without the values of arrays, and without the content of long containers."""
+    return Node() if _is_bulk(item) else describe_references(item)
+
+
+def _is_bulk(item: Any) -> bool:
+    if isinstance(item, np.ndarray):
+        return bool(item.size > BULK_LENGTH if item.dtype.hasobject else item.nbytes > BULK_BYTES)
+    return isinstance(item, list | tuple | dict | set | frozenset | deque) and len(item) > BULK_LENGTH
+
+
+def _is_large(item: Any) -> bool:
+    return isinstance(item, np.ndarray) and item.nbytes > PROTECTED_BYTES
+
+
+def _is_setting(owner: Any, value: Any) -> bool:
+    """Return whether this is a string with which the training may look something up. A dict's own keys are not."""
+    return isinstance(value, str) and not (isinstance(owner, dict) and value in owner)
+
+
+def _find_reached(callbacks: list[Any], training: ObjectGraph) -> list[Any]:
+    """Return the objects that callbacks can reach. They enter a pipeline or its source only by naming a member."""
+    pipelines = [item for item in training.objects.values() if isinstance(item, ds.Dataset)]
+    sources = [item.source for item in pipelines if hasattr(getattr(item, "source", None), "__dict__")]
+    closed = set(map(id, pipelines + sources))
+
+    def traverse() -> ObjectGraph:
+        return ObjectGraph({"": callbacks}, lambda item: Node() if id(item) in closed else describe_references(item))
+
+    graph = traverse()
+    names = list_names_in_code(graph).union(*(list_names_in_class(type(item)) for item in callbacks))
+    if names & DATASET_INPUTS:
+        return [*graph.objects.values(), *training.objects.values()]
+    if opened := {id(item) for item in sources if any(name in names for name in dir(item) if name[:2] != "__")}:
+        closed -= opened
+        graph = traverse()
+    return list(graph.objects.values())
+
+
+def _select_step_keys(graph: ObjectGraph, outline: ObjectGraph, reached: list[Any]) -> list[Key]:
+    """Return the parts to compare between two steps of an epoch: those that are small, or that a callback reaches."""
+    ids = set(map(id, reached))
+    bases = {id(_find_base(item)) for item in reached if isinstance(item, np.ndarray)}
+
+    def is_selected(key: Key) -> bool:
+        item = graph.objects[key[0]]
+        tracked = graph.tracked[key]
+        if _is_large(item):
+            return False
+        if id(item) in ids or (isinstance(item, np.ndarray) and id(_find_base(item)) in bases):
+            return True
+        is_pickled = tracked.state.write is None and isinstance(tracked.baseline, bytes)  # of unknown size
+        return tracked.owner in outline.paths and not is_pickled and not _is_bulk(item)
+
+    return list(filter(is_selected, graph.tracked))
+
+
+def _find_base(array: Array) -> Array:
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
+def _list_protected(training: Collection[Any], reached: list[Any]) -> list[Array]:
+    """Return the training's large arrays, and the callbacks' views of them. A view follows its base."""
+    large = [*filter(_is_large, training)]
+    arrays = (item for item in reached if isinstance(item, np.ndarray))
+    views = [item for item in arrays if any(np.may_share_memory(item, each) for each in large)]
+    return list({id(item): item for item in (*map(_find_base, large), *large, *views)}.values())
+
+
+@contextmanager
+def _protecting(arrays: list[Array]) -> Iterator[None]:
+    writable = [array for array in arrays if array.flags.writeable and _find_base(array).flags.writeable]
+    for array in writable:
+        array.flags.writeable = False
+    try:
+        yield
+    finally:
+        for array in writable:
+            array.flags.writeable = True

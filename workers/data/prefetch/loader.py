@@ -40,6 +40,7 @@ MIN_IDLE_CORES = 0.5
 """With fewer, a worker takes its CPU time from the ranks. A trial misses that if several ranks fork together."""
 MAX_SLOWDOWN = 1.03
 """Equal step times keep the worker: the gain appears only once the slowest peer prefetches too."""
+MAX_SHAPES = 1024
 log = logging.getLogger(__name__)
 
 
@@ -123,6 +124,8 @@ class Loader:
         """Whether the model's Python state in this process is the one at the fork."""
         self.read_seconds = 0.0
         """How long the latest micro-batch took to read, here or in the worker. A stream's threads are not timed."""
+        self.shapes: set[tuple[tuple[int, ...], ...]] = set()
+        """The shapes of the first MAX_SHAPES micro-batches that differ in them."""
 
     def begin_step(self, micro_batches: range) -> None:
         """Set this rank's micro-batches, and start or stop the worker according to the recent step times."""
@@ -193,6 +196,8 @@ class Loader:
         batch = self._read(key) if prefetched is None else self._adopt(prefetched, key)
         if self._announcer is not None:  # after the read, with which the source's threads would compete for the GIL
             self._announcer.advance(step, micro_batch, self._micro_batches)
+        if len(self.shapes) < MAX_SHAPES:
+            self.shapes.add(tuple(array.shape for array in batch.arrays))
         self._latest = max(self._latest, micro_batch)
         waited = time.perf_counter() - began
         self._reading += waited

@@ -1,0 +1,73 @@
+"""The global random number generators while an elastic script's callbacks, and its code after training, run.
+
+They would otherwise be as the last sample that this rank has read left them, which depends on the number of ranks.
+"""
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+from mindspore import dataset as ds
+
+from workers.data.seeding import capture_generators, restore_generators, seed_sample
+
+CALLBACKS = -1
+"""Takes the place of the epoch in a sample's seed."""
+BEGIN = -1
+END = -2
+"""The places of `on_train_begin` and `on_train_end` among the boundaries."""
+
+
+class CallbackGenerators:
+    """Seeds the generators from the step. Once a callback has seeded one itself, they continue from call to call."""
+
+    def __init__(self, seed: int, memory: SimpleNamespace) -> None:
+        self._seed = seed
+        self._memory = memory
+        self._is_seeded_by_script = False
+
+    def seed(self, step: int) -> None:
+        """Prepare the generators for a boundary."""
+        if self._memory.generators is None:
+            seed_sample(self._seed, CALLBACKS, step)
+        else:
+            state, dataset_seed = self._memory.generators
+            restore_generators(state)
+            self._set_dataset_seed(dataset_seed)
+
+    @contextmanager
+    def lending(self, step: int) -> Iterator[None]:
+        """Let a boundary's callbacks run within the context."""
+        self.seed(step)
+        self._is_seeded_by_script = self._memory.generators is not None
+        originals = random.seed, np.random.seed  # MindSpore's functions for seeding call these too
+        random.seed, np.random.seed = map(self._observe, originals)
+        try:
+            yield
+        finally:
+            random.seed, np.random.seed = originals
+        if self._is_seeded_by_script:
+            self._memory.generators = capture_generators(), ds.config.get_seed()
+
+    @contextmanager
+    def ignoring_seeds(self) -> Iterator[None]:
+        """Let the data loader seed its samples within the context."""
+        before = self._is_seeded_by_script
+        yield
+        self._is_seeded_by_script = before
+
+    def _observe(self, seed: Callable[..., None]) -> Callable[..., None]:
+        def observed(*args: Any, **kwargs: Any) -> None:
+            self._is_seeded_by_script = True
+            seed(*args, **kwargs)
+
+        return observed
+
+    @staticmethod
+    def _set_dataset_seed(seed: int) -> None:
+        states = random.getstate(), np.random.get_state()
+        ds.config.set_seed(seed)  # it also seeds both
+        restore_generators((None, *states))
