@@ -36,7 +36,7 @@ from workers.common.local_spec import (
     validate,
     work_of,
 )
-from workers.common.messages.reason import Reason, kind_of, parts_of
+from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_summaries, retire, select_kept
@@ -202,10 +202,13 @@ class LocalRun:
             self.changed.notify_all()
 
     def _handle_records(self, rank: LocalRank, records: Sequence[Record]) -> None:
-        """Show warnings and anomalies, and delete the checkpoints that a new one replaces."""
+        """Show warnings, skipped checks and anomalies, and delete the checkpoints that a new one replaces."""
         for note in (record for record in records if record.kind == "note"):
             if self._notes.setdefault(kind_of(Reason(note.name, note.name_parts)), note) is note:
                 self.wrote(0, f"Muster: {note.name}")
+        for record in (record for record in records if record.kind == "conformance"):
+            if kinds_in(Reason(record.name, record.name_parts)) & {"conformance_skipped", "conformance_part_skipped"}:
+                self.wrote(0, f"Muster: {record.name}")
         if rank is self.ranks[0]:
             for record in records:
                 if record.name_parts and kind_of(Reason(record.name, record.name_parts)) in ANOMALY_CODES:

@@ -1,6 +1,6 @@
 """Entry point of the reference process. It reads a Request from standard input, and writes its verdict to a file.
 
-A forked child first surveys the data with the job's code. The reference gets only the child's output.
+For a program, a forked child first surveys the data with the job's code. The reference gets only the child's output.
 """
 
 import os
@@ -24,6 +24,9 @@ from workers.conformance.samples import DataSurvey
 
 def check(request: ReferenceRequest, target: Path) -> None:
     """Survey the job's data, and keep the latest verdict in `target`."""
+    if request.method == "script":
+        compare_script(request, target)
+        return
     with freeze_imports():
         from .reference import verdicts  # noqa: F401 - before the fork, so that it is imported once
     survey = target.with_suffix(".survey")
@@ -57,6 +60,14 @@ def compare(request: ReferenceRequest, survey: Path, target: Path) -> None:
     with _skipping_on_errors(request, target):
         surveyed = msgspec.msgpack.decode(survey.read_bytes(), type=DataSurvey)
         compare_recording(request, surveyed, lambda verdict: _write_verdict(target, verdict))
+
+
+def compare_script(request: ReferenceRequest, target: Path) -> None:
+    """Run an elastic script's own training loop, and keep the latest verdict in `target`."""
+    with freeze_imports():
+        from .script_reference.training import compare_training
+    with _skipping_on_errors(request, target):
+        compare_training(request, lambda verdict: _write_verdict(target, verdict))
 
 
 @contextmanager

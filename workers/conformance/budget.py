@@ -59,10 +59,23 @@ def choose_scope(calls: Sequence[BlockCost], pass_bytes: int, obstacle: Reason) 
 
 
 def refuse_large_graph(matrix_elements: int, columns: Sequence[Array]) -> Reason:
-    """Return the reason to skip the check of a graph-mode job, if any. A matrix of integers counts as tokens."""
+    """Return the reason to skip the check of a graph-mode job, if any."""
+    return _refuse_large_pass(_estimate_flops(matrix_elements, columns), Reason.of("conformance_no_blocks"))
+
+
+def refuse_large_script(matrix_elements: int, columns: Sequence[Array], workers: int) -> Reason:
+    """Return the reason to skip the check of an elastic script, if any. Several workers need two passes each."""
+    flops = _estimate_flops(matrix_elements, columns) * (1 if workers == 1 else 2 * workers)
+    if flops <= MAX_FLOPS:
+        return NOTHING
+    return Reason.of("conformance_script_too_large", tflop=_format_tflop(flops), limit=_format_tflop(MAX_FLOPS))
+
+
+def _estimate_flops(matrix_elements: int, columns: Sequence[Array]) -> float:
+    """Estimate one pass. A matrix of integers counts as tokens."""
     first = columns[0]
     positions = first.size if first.dtype.kind == "i" and first.ndim == 2 else len(first)
-    return _refuse_large_pass(4.0 * matrix_elements * positions, Reason.of("conformance_no_blocks"))
+    return 4.0 * matrix_elements * positions
 
 
 def _refuse_large_pass(flops: float, obstacle: Reason) -> Reason:

@@ -1,6 +1,7 @@
 """A rank's part in the conformance check: records the first steps in each layout, and has them compared meanwhile.
 
 The ranks that compute a step's first micro-batch record. The first of them, the leader, runs the reference process.
+All ranks of an elastic script record, since its reference computes whole steps.
 Recordings and verdicts are in the job's storage, so a later leader continues. Training never waits for the reference.
 """
 
@@ -17,15 +18,22 @@ import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
+from workers.common.scratch import find_scratch
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import wait_for_disk
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.compute.engine.step import Step
 from workers.conformance import recordings
-from workers.conformance.process import DATA_DIFFERENCES, check_recording, measure_spare_memory, withhold_pass
+from workers.conformance.process import (
+    DATA_DIFFERENCES,
+    check_recording,
+    measure_spare_memory,
+    withhold_pass,
+)
 from workers.conformance.recorder import ProgramInventory, Recorder
 from workers.conformance.recordings import name_layout, skip
+from workers.conformance.script_recorder import ScriptRecorder
 from workers.data.digests import code_digest
 from workers.numerics.records import StepRecords
 from workers.recipes import finetune
@@ -63,7 +71,7 @@ class Checker:
         self._thread = ThreadPoolExecutor(1, "conformance")
         self._task: Future[None] | None = None
         self._verdicts: dict[str, Verdict] = {}
-        self._recorder: Recorder | None = None
+        self._recorder: Recorder | ScriptRecorder | None = None
         self._upload: Future[None] | None = None
         self._layout = ""
         self._recording = ""
@@ -77,6 +85,10 @@ class Checker:
         self.publish()
         mesh = engine.model.mesh
         self._part = mesh.mesh_position % mesh.layout.network if 0 in micro_batches else -1
+        is_script = bool(self._work.elastic_script)
+        parts = mesh.layout.network
+        if is_script:
+            self._part, parts = engine.locate_rank()
         self._layout = name_layout(mesh.layout)
         announces_exemption = self._part == 0 and is_restart and self._work.conformance != "off"
         if announces_exemption and self._exemption is not None:
@@ -88,8 +100,13 @@ class Checker:
             wait([self._submit(self._load_verdicts)], LOOKUP_SECONDS)
         if self._layout not in self._verdicts:
             spare = measure_spare_memory() // (2 * max(1, self._work.memory.node_ranks))
-            self._recorder = create_recorder(engine, self._inventory, spare, self._work.execution)
-            self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation)
+            if is_script:
+                self._recorder = ScriptRecorder(
+                    engine, self._inventory, spare, self._work, has_state=0 in micro_batches
+                )
+            else:
+                self._recorder = create_recorder(engine, self._inventory, spare, self._work.execution)
+            self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation, parts)
 
     @property
     def needs_all_gradients(self) -> bool:
@@ -122,7 +139,7 @@ class Checker:
             return
         warning = None if self._warning is None else (str(self._warning), self._warning.parts)
         recorded = msgspec.structs.replace(recorder.finish(), python_difference=warning)
-        if recorded.steps or recorded.skip_reason:
+        if recorded.steps or recorded.script or recorded.skip_reason:
             weights = recorder.file.chunks
             put = partial(recordings.put_rank_recording, self._storage, self._recording, self._part, recorded, weights)
             self._upload = self._submit(put)
@@ -141,6 +158,8 @@ class Checker:
         if self._exemption is None and self._part == 0:
             _wait_for(self._submit(self._check_stored), poll)
             self._raise_mismatch()
+            if self._layout not in self._verdicts:
+                self._announce(self._skip_unrecorded().reason)
         return time.perf_counter() - began
 
     def read_verdicts(self) -> tuple[Verdict, ...]:
@@ -149,9 +168,13 @@ class Checker:
             return (self._exemption,)
         self._load_verdicts()
         self._raise_mismatch()
-        unchecked = {self._layout: skip(self._layout, Reason.of("conformance_no_evidence"))}
+        unchecked = {self._layout: self._skip_unrecorded()}
+        warning = None if self._work.elastic_script else self._warning  # a script is compared in its own mode
         # An earlier release may have stored the verdict.
-        return tuple(withhold_pass(verdict, self._warning) for verdict in (unchecked | self._verdicts).values())
+        return tuple(withhold_pass(verdict, warning) for verdict in (unchecked | self._verdicts).values())
+
+    def _skip_unrecorded(self) -> Verdict:
+        return skip(self._layout, Reason.of("conformance_no_evidence"))
 
     def _raise_mismatch(self) -> None:
         for verdict in self._verdicts.values():
@@ -183,18 +206,31 @@ class Checker:
         for recording in recordings.list_recordings(self._storage, self._work.job):
             layout = recordings.get_layout(recording)
             is_new = layout not in self._verdicts
+            if is_new and self._is_outdated(recording):
+                continue
             if is_new:
-                self._announce(Reason.of("conformance_running", layout=layout))
+                workers = Reason.of("conformance_script_workers", workers=self._work.shards)
+                self._announce(
+                    Reason.of("conformance_running", layout=workers if self._work.elastic_script else layout)
+                )
             verdict = self._check(recording) if is_new else self._verdicts[layout]
             recordings.put_verdict(self._storage, self._work.job, verdict)
             if is_new:  # before the verdict can end the job
                 self._announce(verdict.reason)
             self._load_verdicts()
 
+    def _is_outdated(self, recording: str) -> bool:
+        """Return whether release 0.6.0 has recorded single passes of a script. The ranks then record it again."""
+        try:
+            parts = recordings.read_recording(self._storage, recording) if self._work.elastic_script else []
+        except (OSError, msgspec.DecodeError):  # the check reports it
+            return False
+        return any(part.steps for part in parts)
+
     def _check(self, recording: str) -> Verdict:
         """Return the verdict on a recording. A check that a full scratch folder may have cut short is repeated."""
         verdict = self._check_once(recording)
-        while verdict.outcome == "skipped" and wait_for_disk(Path.cwd()):
+        while verdict.outcome == "skipped" and wait_for_disk(find_scratch()):
             verdict = self._check_once(recording)
         return verdict
 
@@ -203,7 +239,12 @@ class Checker:
             verdict = check_recording(self._work, recording, recordings.read_recording(self._storage, recording))
         except (OSError, msgspec.DecodeError) as error:
             return skip(recordings.get_layout(recording), Reason.of("conformance_error", error=str(error)))
-        return explain_mismatch(verdict, self._work.execution) if verdict.outcome == "failed" else verdict
+        if verdict.outcome != "failed":
+            return verdict
+        if self._work.elastic_script:
+            text = Reason.of("conformance_script_mismatch", difference=verdict.reason)
+            return recordings.make_verdict(verdict.layout, "failed", text)
+        return explain_mismatch(verdict, self._work.execution)
 
 
 def create_recorder(engine: Step, inventory: ProgramInventory, spare_bytes: int, execution: str) -> Recorder:

@@ -16,7 +16,7 @@ import msgspec
 import psutil
 
 from workers.common.error_text import log_error, summarize
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.scratch import find_scratch
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
@@ -41,8 +41,15 @@ NO_MEMORY = Reason.of("conformance_no_memory")
 DATA_DIFFERENCES = frozenset(
     {"conformance_data", "conformance_batch", "conformance_columns", "conformance_omitted", "conformance_leak"}
 )
+ERRORS = frozenset({"conformance_error", "conformance_script_error", "conformance_crashed"})
 SAME_IN_GRAPH_MODE = DATA_DIFFERENCES | {"conformance_no_memory", "conformance_constant_noise", "conformance_update"}
 """The results that a second process in graph mode would repeat. The first has already compiled a differing update."""
+_initial_environment: dict[str, str] = {}
+
+
+def remember_environment() -> None:
+    """Give later child processes the present variables. Call it before an elastic script changes them."""
+    _initial_environment.update(os.environ)
 
 
 def measure_spare_memory() -> int:
@@ -53,7 +60,8 @@ def measure_spare_memory() -> int:
 def create_cpu_environment() -> dict[str, str]:
     """Return the variables of a child process that must not use the rank's accelerator."""
     hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, "MUSTER_ROAD")
-    return {name: value for name, value in os.environ.items() if name not in hidden} | NO_ACCELERATORS
+    environment = _initial_environment or os.environ
+    return {name: value for name, value in environment.items() if name not in hidden} | NO_ACCELERATORS
 
 
 def end_with_parent() -> None:
@@ -65,10 +73,11 @@ def describe_error(error: Exception, work: Work) -> Reason:
     """Return an error in the reference process as the reason for skipping a comparison. Log one of the program."""
     if isinstance(error, Unchecked):
         return Reason.from_error(error)
-    log_error(error, work.code)
+    log_error(error, work.code, is_script=bool(work.elastic_script))
     # Hosts mask secrets in logs, but verdicts are stored as they are.
     text = "" if work.secrets else summarize(str(error)).partition("\n")[0][:300]
-    return Reason.of("conformance_error", error=f"{type(error).__name__}: {text}".rstrip(": "))
+    code = "conformance_script_error" if work.elastic_script else "conformance_error"
+    return Reason.of(code, error=f"{type(error).__name__}: {text}".rstrip(": "))
 
 
 def yield_to_ranks() -> None:
@@ -82,7 +91,22 @@ def yield_to_ranks() -> None:
 def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     """Return the verdict on a recording. It is not `passed` if a rank knows that graph mode changes the program."""
     known = next((Reason(*part.python_difference) for part in parts if part.python_difference), None)
+    if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
+        return skip(get_layout(recording), Reason(*skip_reason))
+    if work.elastic_script:
+        return _compare_script(work, recording)
     return withhold_pass(_compare(work, recording, parts), known)
+
+
+def _compare_script(work: Work, recording: str) -> Verdict:
+    """A difference counts only if a second process finds the same one: the script may depend on the time."""
+    request = ReferenceRequest(work, recording, "script")
+    deadline = time.monotonic() + _select_timeout(work)
+    verdict = _run_reference(request, deadline)
+    if verdict.outcome != "failed" or _run_reference(request, deadline) == verdict:
+        return verdict
+    why = Reason.of("conformance_script_varies")
+    return skip(verdict.layout, Reason.of("conformance_script_unexplained", difference=verdict.reason, why=why))
 
 
 def withhold_pass(verdict: Verdict, warning: Reason | None) -> Verdict:
@@ -95,8 +119,6 @@ def withhold_pass(verdict: Verdict, warning: Reason | None) -> Verdict:
 def _compare(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     """Compare a recording with plain MindSpore, by the most thorough method that fits in memory."""
     layout = get_layout(recording)
-    if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
-        return skip(layout, Reason(*skip_reason))
     spare = measure_spare_memory()
     deadline = time.monotonic() + _select_timeout(work)
     if len({part.selection is None for part in parts}) > 1:
@@ -150,26 +172,31 @@ def _run_reference(request: ReferenceRequest, deadline: float, *, may_repeat: bo
     """
     environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance"]
-    with (
-        tempfile.TemporaryDirectory(prefix="conformance-", dir=find_scratch()) as name,
-        tempfile.TemporaryFile(dir=name) as log,
-    ):
+    scratch = tempfile.TemporaryDirectory(prefix="conformance-", dir=find_scratch(), ignore_cleanup_errors=True)
+    with scratch as name, tempfile.TemporaryFile(dir=name) as log:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
             with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
                 pipe.write(encode(request))
             why = _watch(run, request.work, deadline)
             run.kill()
-        verdict = skip(get_layout(request.recording), why)
+        verdict = skip(get_layout(request.recording), _explain_to_script(why) if request.method == "script" else why)
         path = Path(name, VERDICT_FILE)
         if path.exists():
             verdict = msgspec.json.decode(path.read_bytes(), type=Verdict)
-        if run.returncode or kinds_in(verdict.reason) & {"conformance_error", "conformance_crashed"}:
+        if run.returncode or kinds_in(verdict.reason) & ERRORS:
             log.seek(0)
             output = log.read().decode(errors="replace")[-MAX_OUTPUT_CHARACTERS:]
             logging.getLogger(__name__).info("The conformance check was cut short. Its last output:\n%s", output)
     if run.returncode == -signal.SIGTERM and may_repeat:
         return _run_reference(request, deadline, may_repeat=False)
     return verdict
+
+
+def _explain_to_script(why: Reason) -> Reason:
+    """Replace the message about a limit, whose remedy is for programs."""
+    if kind_of(why) == "conformance_crashed":
+        return why
+    return Reason.of("conformance_script_memory" if why == NO_MEMORY else "conformance_script_time")
 
 
 def _watch(run: "subprocess.Popen[bytes]", work: Work, deadline: float) -> Reason:

@@ -93,6 +93,12 @@ class ProgramInventory:
             return self._names.get(info.name)
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
 
+    def number_generators(self, model: Model) -> dict[Hashing, int | None]:
+        """Return the ids under which the draws of a model's generators are recorded."""
+        network = model.network
+        numbers = {cell: self.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
+        return numbers | dict(zip(network.shared_generators, recordings.SHARED_GENERATORS, strict=True))
+
 
 def list_matrices(cell: nn.Cell) -> Iterator[Parameter]:
     """Yield the cell's own weights by which it multiplies. An embedding only looks rows up."""
@@ -132,8 +138,7 @@ class Recorder(ExecutorWrapper):
             self._owners |= engine.weight_exchange.sharding.parameters
         network = self.model.network
         self._parameters = {item.name: item for item in network.list_parameters()} | self.model.parameters
-        self._generators = {cell: inventory.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
-        self._generators |= zip(network.shared_generators, recordings.SHARED_GENERATORS, strict=True)
+        self._generators = inventory.number_generators(self.model)
         self._steps: list[StepRecord] = []
         self._observers: dict[int, PassRecorder] = {}
         self._skip_reason: Reason | None = None

@@ -252,6 +252,44 @@ class EvaluationRecord(msgspec.Struct, frozen=True):
     """See RankRecording.reads_weight."""
 
 
+class WorkerBatch(msgspec.Struct, frozen=True):
+    """The batch of one worker of an elastic script, and the random numbers of its pass."""
+
+    worker: int
+    columns: list[Column]
+    rows: list[str]
+    """See Feed.name_rows. Only worker 0 has them."""
+    draws: list[Draws]
+    segments: list[GeneratorSegment]
+
+
+class StateRecord(msgspec.Struct, frozen=True):
+    """A parameter of an elastic script's training state, between two steps."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    values: bytes
+    """Its sketch in float64, so that the difference of two is the sketch of an update."""
+    start: int | None
+    """The position of a copy in the rank's weights file."""
+
+
+class ScriptRecording(msgspec.Struct, frozen=True):
+    """Consecutive steps of an elastic script, as one rank has computed them."""
+
+    first_step: int
+    steps_total: int
+    pass_steps: int
+    """The steps of one pass over the data."""
+    is_on_cpu: bool
+    batches: list[list[WorkerBatch]]
+    """By step."""
+    states: list[dict[str, StateRecord]]
+    """By parameter name, before the first step and after each. Only the rank that computes worker 0 has them."""
+    reported: dict[int, list[float]]
+    """The means of the outputs that the callbacks got, by step index. Only the rank that runs them has any."""
+
+
 class RankRecording(msgspec.Struct, frozen=True):
     """The records of one model-parallel rank."""
 
@@ -276,6 +314,8 @@ class RankRecording(msgspec.Struct, frozen=True):
     """The indices of the dropout layers. They are others on the CPU if the program has cells for each device."""
     sampler_mismatches: dict[int, float | None] = {}
     """With rollouts, the job's own SAMPLER_MISMATCH by step. None if all completions were masked."""
+    script: ScriptRecording | None = None
+    """Replaces `steps` for an elastic script, since release 0.7.0."""
 
 
 class ReferenceRequest(msgspec.Struct, frozen=True):
@@ -284,7 +324,7 @@ class ReferenceRequest(msgspec.Struct, frozen=True):
     work: Work
     recording: str
     """The key prefix of the recording."""
-    method: Literal["pynative", "streamed", "graph", "blocks"]
+    method: Literal["pynative", "streamed", "graph", "blocks", "script"]
     """`streamed` runs only the forward pass, in PyNative mode, on weights in a memory-mapped file."""
 
 
@@ -294,9 +334,9 @@ def _draw_signs(rows: int) -> Array:
     return np.random.default_rng(rows).integers(0, 2, rows).astype(np.float32) * 2 - 1
 
 
-def sketch(array: Array) -> Array:
+def sketch(array: Array, dtype: type = np.float32) -> Array:
     """Return SKETCH_SIZE signed sums of a tensor's elements. Their norm estimates the tensor's."""
-    flat = np.asarray(array, np.float32).reshape(-1)
+    flat: Array = np.asarray(array, dtype).reshape(-1)
     rows, rest = divmod(flat.size, SKETCH_SIZE)
     with np.errstate(all="ignore"):  # loss scaling overflows
         total: Array = _draw_signs(rows) @ flat[: flat.size - rest].reshape(rows, SKETCH_SIZE)
@@ -324,6 +364,13 @@ def digest_elements(sample: Array, *, has_half_storage: bool = False) -> int:
 def digest_samples(arrays: Sequence[Array]) -> int:
     """Return a digest of a micro-batch's columns."""
     return xxhash.xxh3_64_intdigest(b"".join(xxhash.xxh3_64_digest(array.tobytes()) for array in arrays))
+
+
+def average_outputs(outputs: Any) -> list[float]:
+    """Return the mean of each tensor among a training cell's outputs."""
+    if isinstance(outputs, tuple | list):
+        return [mean for item in outputs for mean in average_outputs(item)]
+    return [float(np.asarray(outputs.asnumpy(), np.float64).mean())] if hasattr(outputs, "asnumpy") else []
 
 
 def list_cells(program: Any) -> list[tuple[str, Any]]:
@@ -354,9 +401,9 @@ def locate_recordings(job: str, layout: str = "") -> str:
     return f"{conformance_folder(job)}/evidence/{layout}".rstrip("/")
 
 
-def locate_recording(job: str, layout: Layout, generation: int) -> str:
+def locate_recording(job: str, layout: Layout, generation: int, parts: int = 0) -> str:
     """Return the key prefix of one generation's recording. It ends with the number of ranks that contribute."""
-    return f"{locate_recordings(job, name_layout(layout))}/{generation}-{layout.network}"
+    return f"{locate_recordings(job, name_layout(layout))}/{generation}-{parts or layout.network}"
 
 
 def get_layout(recording: str) -> str:

@@ -108,8 +108,7 @@ def take_survey(request: ReferenceRequest, parts: Sequence[RankRecording]) -> Da
     program = arrange_data(with_samples(built), shuffle=work.shuffle, batch=work.shard_batch, seed=work.seed)
     feed = Feed(program.dataset, program, work.seed)
     sampling = create_sampling(work, program, feed)
-    is_script = bool(work.elastic_script)
-    reader = RowReader(program.dataset, program, work.seed, is_indexed=not (is_script or is_pipeline(built.dataset)))
+    reader = RowReader(program.dataset, program, work.seed, is_indexed=not is_pipeline(built.dataset))
     batches = {}
     passes = ((record.step, item) for part in parts for record in part.steps for item in record.passes)
     generated = {(step, item.micro_batch): unpack_columns(item.columns) for step, item in passes if item.columns}
@@ -121,8 +120,7 @@ def take_survey(request: ReferenceRequest, parts: Sequence[RankRecording]) -> Da
         batches[step, number] = reader.describe(ids, epoch, arrays)
     first_step = min((record.step for part in parts for record in part.steps), default=0)
     begins = {0, max(0, sampling.samples_before(first_step) - WINDOW_SAMPLES // 2)}  # a branch begins with a phase
-    numbers = range(0 if is_script else MAX_EPOCHS)
-    epochs = reader.read_epochs((_list_micro_batches(sampling, epoch) for epoch in numbers), begins)
+    epochs = reader.read_epochs((_list_micro_batches(sampling, epoch) for epoch in range(MAX_EPOCHS)), begins)
     survey = DataSurvey(sampling.steps_total(*work.duration), batches, epochs, has_rollouts=bool(generated))
     if built.evaluate is None or program.evaluate is None:
         return survey

@@ -120,8 +120,10 @@ def run(channel: HostChannel, work: Work) -> None:
     with report_compilations(), contextlib.ExitStack() as startup:
         with STARTUP.track("building"):
             if work.elastic_script:
+                from ..conformance.process import remember_environment
                 from .script_callbacks import starting_script
 
+                remember_environment()
                 work = startup.enter_context(starting_script(work))
             prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
         watch.lap("build")

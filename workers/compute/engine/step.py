@@ -187,6 +187,12 @@ class Step(PassRunner):
         assert not splits_group, "a plan assigns whole accumulation groups"
         self._pool.trim(count_partial_sums(count, *groups.micro_batches, self.group_size))
 
+    def locate_rank(self) -> tuple[int, int]:
+        """Return this rank's number in the generation that it has entered, and the number of members."""
+        assert self.tp_group.transport is not None
+        group = self.tp_group.transport.group
+        return group.rank, group.size
+
     @property
     def shares_weights(self) -> bool:
         """Whether an update ends with an all-gather. One rank may own all weights, and must then still send them."""

@@ -148,7 +148,9 @@ FEATURES = (
             _check_parallel_envs _set_elegant_exit_handle _create_group_helper finalize_hccl""",
             ".parallel._auto_parallel_context": """_set_auto_parallel_context_func_map
             _get_auto_parallel_context_func_map""",
-            ".train:Model": "_current_epoch_num _current_step_num _check_network_mode _eval_during_train _get_metrics",
+            ".train:Model": """_current_epoch_num _current_step_num _check_network_mode _eval_during_train _get_metrics
+            _train _amp_level""",
+            ".train.callback": "_CallbackManager",
             ".nn.cell": "_pynative_executor.sync",
             ".train.model": "_StepSync _FrameworkProfilerCallback",
             ".train.serialization": """_convert_save_obj_to_param_list _wait_async_thread_save_ckpt

@@ -63,7 +63,6 @@ class ProgramData:
     def __init__(self, program: Program, seed: int, *, is_training: bool) -> None:
         evaluation = None if is_training else program.evaluate
         self.dataset = program.dataset if evaluation is None else evaluation.dataset
-        self.is_script = hasattr(self.dataset, "worker_pipelines")
         self.indexed = None if is_pipeline(self.dataset) else Indexed(self.dataset)
         self._given = _find_sources(self.dataset, is_training=is_training)
         self.sources = {name: None if is_pipeline(each) else Indexed(each) for name, each in self._given.items()}
@@ -81,10 +80,8 @@ class ProgramData:
 
     def read(self, job: FedBatch) -> PlainBatch:
         """Return the batch that the program makes of a micro-batch's samples. Begin with the first micro-batch."""
-        if operations := list_batch_operations(self.dataset.original if self.is_script else self.dataset):
+        if operations := list_batch_operations(self.dataset):
             return self._read_pipeline_batch(operations, job)
-        if self.is_script:  # its rows are stacked, or are batches already
-            return PlainBatch(unpack_columns(job.columns), (), is_random=True)
         items = []
         is_random = False
         for position, (index, (indexed, row)) in enumerate(zip(job.ids, self._locate(job), strict=True)):

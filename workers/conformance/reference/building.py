@@ -10,7 +10,6 @@ import mindspore.dataset as ds
 from mindspore import nn
 
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
-from workers.compute.elastic.adoption import adopt_script
 from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.loading.context import call_build
 from workers.compute.loading.initialization import build_for_execution
@@ -44,11 +43,6 @@ class PlainSum(nn.Cell):  # type: ignore[misc]
 def build_program(request: ReferenceRequest) -> tuple[Program, RankHooks]:
     """Configure MindSpore for the rest of the process, and call `build`."""
     mode = _configure_mindspore(is_graph=request.method == "graph")
-    if request.work.elastic_script:
-        jit = os.environ.pop("MS_JIT", "1")  # the script and its training cell may need graph mode
-        adopt_script(request.work, is_reference=True)
-        os.environ["MS_JIT"] = jit
-        set_mode(mode)
     # The job's own initialization, because `build` may derive constants and samples from the global generators.
     call = partial(call_build, request.work, PlainSum, is_reference=True)
     (program, hooks), _ = build_for_execution(call, request.work.execution)

@@ -31,7 +31,7 @@ def prepare(dataset: Any) -> Any:
         dataset = operations[0].children[0]
     while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_single_repeat(dataset):
         dataset = dataset.children[0]
-    for node in _walk(dataset):
+    for node in walk(dataset):
         del node.parent[1:]  # MindSpore refuses a node with two consumers, even if only one of them is iterated
         if hasattr(node, "python_multiprocessing"):
             node.python_multiprocessing = False
@@ -66,21 +66,25 @@ def run_batch_operations(operations: Sequence[Any], rows: Sequence[Sequence[Any]
         dataset = own
     [batch] = dataset.create_tuple_iterator(num_epochs=1, output_numpy=True)
     operators = [item for node in operations for item in getattr(node, "operations", ())]
-    is_random = any(_describe_random(operators)) or any(isinstance(item, MIXING) for item in operators)
-    return None if info.method_calls or is_random else batch
+    return None if info.method_calls or is_random(operators) else batch
+
+
+def is_random(operators: Sequence[Any]) -> bool:
+    """Return whether one of MindSpore's own operators among these draws random numbers."""
+    return any(_describe_random(operators)) or any(isinstance(item, MIXING) for item in operators)
 
 
 def find_dropped_multiple(dataset: Any) -> int:
     """Return the size of a `batch()` with `drop_remainder`, or 1."""
-    batches = (node for node in _walk(dataset) if isinstance(node, BATCHES) and node.drop_remainder)
+    batches = (node for node in walk(dataset) if isinstance(node, BATCHES) and node.drop_remainder)
     return next((node.batch_size for node in batches if isinstance(node.batch_size, int)), 1)
 
 
 def is_fixed_part(dataset: Any, held_out: Any) -> bool:
     """Return whether this may be a part of a split. The job keeps its members, even if MindSpore reshuffles them."""
-    everything = [*_walk(dataset)]
+    everything = [*walk(dataset)]
     has_split_sampler = any(len(_list_samplers(node)) > 1 for node in everything)
-    is_cut = any(map(_is_cut, everything)) and any(map(_is_cut, _walk(held_out)))
+    is_cut = any(map(_is_cut, everything)) and any(map(_is_cut, walk(held_out)))
     has_split_shuffle = any(getattr(node, "reshuffle_each_epoch", None) is False for node in everything)
     has_skip = any(isinstance(node, nodes.SkipDataset) for node in everything)
     return has_split_sampler or has_split_shuffle or has_skip or is_cut
@@ -91,7 +95,7 @@ def has_arbitrary_members(dataset: Any) -> bool:
 
     MindSpore shuffles within a buffer and interleaves files, but the job permutes all rows and reads files in order.
     """
-    everything = [*_walk(dataset)]
+    everything = [*walk(dataset)]
     if any(_is_cut(node) and node.children[0].is_shuffled() for node in everything):
         return True
     if any(type(sampler) not in EXCHANGEABLE_SAMPLERS for node in everything for sampler in _list_samplers(node)):
@@ -103,7 +107,7 @@ def has_arbitrary_members(dataset: Any) -> bool:
 
 def has_builtin_operators(dataset: Any) -> bool:
     """Return whether a `map()` has one of MindSpore's own operators."""
-    maps = (node for node in _walk(dataset) if isinstance(node, nodes.MapDataset))
+    maps = (node for node in walk(dataset) if isinstance(node, nodes.MapDataset))
     return any(type(item).__module__.startswith("mindspore.") for node in maps for item in node.operations)
 
 
@@ -112,7 +116,7 @@ def has_independent_draws(dataset: Any) -> bool:
 
     The job pairs only equal operators, and not those on contrastive views. Only its name tells a mask from a view.
     """
-    maps = (node for node in _walk(dataset) if isinstance(node, nodes.MapDataset))
+    maps = (node for node in walk(dataset) if isinstance(node, nodes.MapDataset))
     random = [(node, found) for node in maps if (found := set(_describe_random(node.operations)))]
     if len(random) < 2:
         return False
@@ -128,8 +132,8 @@ def _describe_random(operations: Any) -> Iterator[str]:
         inner = getattr(item, "transforms", None)
         if isinstance(inner, list | tuple):
             yield from _describe_random(inner)
-        is_random = name.startswith("Random") or "Augment" in name or name.endswith(("CutOut", "Masking"))
-        if isinstance(item, TensorOperation) and is_random:
+        draws = name.startswith("Random") or "Augment" in name or name.endswith(("CutOut", "Masking"))
+        if isinstance(item, TensorOperation) and draws:
             yield f"{name}{vars(item)}"
 
 
@@ -160,8 +164,9 @@ def _is_single_repeat(node: Any) -> bool:
     return isinstance(node, nodes.RepeatDataset) and node.count == 1
 
 
-def _walk(node: Any) -> Iterator[Any]:
+def walk(node: Any) -> Iterator[Any]:
+    """Yield a pipeline's operations, each before its inputs."""
     if isinstance(node, ds.Dataset):
         yield node
         for child in node.children:
-            yield from _walk(child)
+            yield from walk(child)

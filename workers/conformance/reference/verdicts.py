@@ -204,8 +204,6 @@ class Check:
         return UpdateComparison(runner, self._passes[0], self._parts, self._request).compare()
 
     def _compare_epochs(self) -> Finding:
-        if self._sources[0].is_script:
-            raise Unchecked(Reason.of("conformance_script_epochs"))
         signal.alarm(ITERATION_SECONDS)
         drops_remainder = self._program.drop_remainder
         return compare_epochs(self._request.work, self._sources, self._survey, drops_remainder=drops_remainder)
