@@ -126,7 +126,7 @@ def test_a_callback_that_changes_the_training_fails_the_job(tmp_path, options, w
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("name", "code"), [("plateau", "elastic_rate_callback"), ("best", "elastic_best_weights")])
+@pytest.mark.parametrize(("name", "code"), [("plateau", "elastic_plateau"), ("best", "elastic_best_weights")])
 def test_mindspores_callbacks_that_change_the_training_are_refused_at_startup(tmp_path, name, code):
     with pytest.raises(LocalFailed, match=f"at step 0: .*{pattern(code)}"):
         train_elastic(tmp_path, f"--callbacks {name}")

@@ -1,10 +1,11 @@
 """An elastic script trains what plain MindSpore trains, or is refused with the line that prevents it."""
 
+import json
 import shutil
 
 import pytest
 
-from tests.elastic.runs import PROJECT, find_line, read_final_weights, train_elastic, train_plain
+from tests.elastic.runs import PROJECT, find_line, read_files, read_final_weights, train_elastic, train_plain
 from tests.messages import pattern
 from workers.local import LocalFailed
 
@@ -98,6 +99,7 @@ def test_what_two_workers_would_train_otherwise_is_refused_with_its_line(tmp_pat
         ("for _ in range(2):\n    model.train(1, data)", "elastic_call_in_loop"),
         ("nn.TrainOneStepCell(nn.WithLossCell(network, loss), optimizer)(*next(iter(data)))", "elastic_own_loop"),
         ("print('done')", "elastic_no_call"),
+        ("model.train(10**5, data)\nprint('done')\nmodel.train(1, data)", "elastic_second_call"),
     ],
 )
 def test_training_outside_one_call_is_refused_at_startup(tmp_path, ending, code):
@@ -105,3 +107,97 @@ def test_training_outside_one_call_is_refused_at_startup(tmp_path, ending, code)
     (project / "train.py").write_text((PROJECT / "train.py").read_text().partition("if args.fit:")[0] + ending)
     with pytest.raises(LocalFailed, match=pattern(code)):
         train_elastic(tmp_path / "job", project=project)
+
+
+OWN_LOOP = """
+cell = nn.WithLossCell(network, loss)
+{prepare}
+differentiate = ms.grad(cell, None, optimizer.parameters)
+
+def update(x, y):
+    return optimizer(differentiate(x, y))
+
+class Update(nn.Cell):
+    def construct(self, x, y):
+        return update(x, y)
+
+step = {step}
+batch = next(iter(data))
+for number in range(3):
+    try:
+        step(*batch)
+    except:
+        pass
+    print("made a step", flush=True)
+model.train(1, data)
+"""
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("mode", "prepare", "step"),
+    [
+        ("pynative", "", "ms.jit(update)"),
+        ("graph", "", "Update()"),
+        ("pynative", "optimizer = ms.mint.optim.SGD(network.trainable_params(), 0.1)", "update"),
+        ("pynative", "optimizer = ms.experimental.optim.SGD(network.trainable_params(), 0.1)", "ms.jit(update)"),
+        ("pynative", "", "lambda *_: ms.data_sink(ms.jit(update), data)()"),
+    ],
+    ids=["jit", "graph_cell", "mint", "experimental_jit", "data_sink"],
+)
+def test_an_own_loop_is_refused_at_its_first_step_despite_a_bare_except(tmp_path, mode, prepare, step):
+    project = shutil.copytree(PROJECT, tmp_path / "project")
+    start = (PROJECT / "train.py").read_text().partition("if args.fit:")[0]
+    (project / "train.py").write_text(start + OWN_LOOP.format(prepare=prepare, step=step))
+    with pytest.raises(LocalFailed, match=pattern("elastic_own_loop")):
+        train_elastic(tmp_path / "job", f"--mode {mode}", project=project)
+    assert not [log for log in tmp_path.rglob("*.log") if "made a step" in log.read_text()]
+
+
+def test_a_bare_except_cannot_ignore_the_refusal_of_a_second_call(tmp_path):
+    project = shutil.copytree(PROJECT, tmp_path / "project")
+    with (project / "train.py").open("a") as file:
+        file.write("try:\n    model.train(1, data)\nexcept:\n    pass\n")
+    with pytest.raises(LocalFailed, match=pattern("elastic_second_call")):
+        train_elastic(tmp_path / "job", "--mode pynative --epochs 1", project=project)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("mode", ["graph", "pynative"])
+def test_the_cell_and_the_callbacks_get_the_real_loss_also_if_it_is_nan(tmp_path, mode):
+    compare_with_plain(tmp_path, f"--mode {mode} --cell Skipping --callbacks Recording")
+    expected = json.loads((tmp_path / "plain" / "seen.json").read_text())["losses"]
+    assert json.loads(read_files(tmp_path)["seen.json"])["losses"] == pytest.approx(expected, rel=1e-5, nan_ok=True)
+    assert {(loss < 1.95, loss >= 1.95) for loss in expected[::2]} == {(True, False), (False, True), (False, False)}
+    assert not [log for log in tmp_path.rglob("*.log") if "GetRealPath" in log.read_text()]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("options", "workers"),
+    [("--cell Hooked", 1), ("--cell Hooked --mode pynative", 2), ("--cell Guarding", 2)],
+)
+def test_hooks_run_once_and_a_threshold_that_no_worker_reaches_is_followed(tmp_path, options, workers):
+    compare_with_plain(tmp_path, options, workers)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("mode", ["graph", "pynative"])
+@pytest.mark.parametrize(
+    ("cell", "code"),
+    [
+        ("LateFeatures", "elastic_cell"),
+        ("LateLabels", "elastic_cell_inputs"),
+        ("LateWeights", "elastic_cell_weights"),
+        ("LateTwice", "elastic_cell_gradients"),
+        ("LateBatch", "elastic_cell_samples"),
+        ("LateCounter", "elastic_cell_state"),
+        ("LateClipping", "elastic_clips_first"),
+        ("LateLoss", "elastic_cell_loss"),
+        ("Disagreeing", "elastic_cell_loss"),
+    ],
+)
+def test_what_a_cell_begins_to_do_after_the_startup_is_refused(tmp_path, mode, cell, code):
+    with pytest.raises(LocalFailed, match=pattern(code)) as caught:
+        train_elastic(tmp_path, f"--mode {mode} --cell {cell}", workers=2, conformance="off")
+    assert "cells.py, line" in str(caught.value)

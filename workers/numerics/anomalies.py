@@ -145,11 +145,15 @@ class StepReading:
     """The number of steps before the mixture's current phase."""
     control_loss: float | None = None
     """The loss of the batch that `plan_control` has chosen. NaN also if its gradient is not finite."""
+    may_skip_loss: bool = False
+    """Whether the update sees the loss, as a script's training cell does, and so decides on a non-finite one."""
 
     @property
     def is_finite(self) -> bool:
         """Whether the loss, the gradients and the buffers are finite."""
-        return math.isfinite(self.loss) and self.has_finite_gradients and self.has_finite_buffers
+        return (
+            (self.may_skip_loss or math.isfinite(self.loss)) and self.has_finite_gradients and self.has_finite_buffers
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,6 +122,14 @@ class StepRecords:
             means.update(zip(names, map(_divide, totals[1::2], totals[2::2]), strict=True))
         return dict(sorted(means.items()))
 
+    def list_metrics(self) -> list[dict[str, float]]:
+        """Return the mean loss and the metrics of each micro-batch."""
+        return [
+            {name: _divide(*row[first : first + 2]) for name, first in ({"loss": LOSS} | form.metrics).items()}
+            for form, table in zip(self._forms, self._tables, strict=True)
+            for row in table.tolist()
+        ]
+
     def _select_metrics(self, index: int, names: Sequence[str]) -> Rows:
         """Return a table's micro-batches, followed by the sums and weights of some metrics."""
         firsts = map(self._forms[index].metrics.__getitem__, names)

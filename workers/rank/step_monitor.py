@@ -59,7 +59,8 @@ class StepMonitor:
         """This rank's part of the digest of the weights, in a generation that starts the job."""
         self._reading: StepReading | None = None
         self._headers: tuple[Header, ...] = ()
-        self._records = NO_RECORDS
+        self.records = NO_RECORDS
+        """The micro-batches of all members in the step in progress."""
         self._tensors: GenerationTensors | None = None
         self._is_first_step = False
         """Whether the step is the first of its generation."""
@@ -74,7 +75,7 @@ class StepMonitor:
         self._is_first_step = tensors is not self._tensors
         self._tensors = tensors
         self._headers = headers
-        self._records = records
+        self.records = records
         self.samples = ""
 
     def plan_control(self, step: int) -> int | None:
@@ -86,20 +87,21 @@ class StepMonitor:
 
     def check(self, step: int, stats: UpdateStats, model: "Model") -> Anomaly | None:
         """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
-        model.set_min_scale(self._records.weights)
+        model.set_min_scale(self.records.weights)
         norm = math.nan if stats.squares is None else compute_norm(stats.squares, model.loss_scale)
         has_finite_gradients = stats.is_finite and (model.scaler is None or not stats.overflows)
         self._reading = StepReading(
             step,
-            self._records.mean_loss,
+            self.records.mean_loss,
             norm if math.isfinite(norm) else None,
             has_finite_gradients,
             has_finite_buffers=stats.is_finite or stats.has_non_finite_gradient,
-            non_finite_columns=self._records.non_finite_columns,
-            fill=self._records.samples / self._full_step,
+            non_finite_columns=self.records.non_finite_columns,
+            fill=self.records.samples / self._full_step,
             scale=_read_scale(model),
             phase_start=self._find_phase_start(step),
             control_loss=self.control_loss,
+            may_skip_loss=model.supervisor is not None,
         )
         self.anomaly = find_anomaly(self.history, self.policy, self._reading, self._steps_total)
         self.new_level = None if self.anomaly else describe_new_level(self.history, self.policy, self._reading)
@@ -164,7 +166,7 @@ class StepMonitor:
 
     def take_fingerprint(self, stats: UpdateStats, model: "Model") -> Fingerprint:
         """Return the step's fingerprint."""
-        losses = self._records.pack_mean_losses()
+        losses = self.records.pack_mean_losses()
         contributions = pack_digests([header.contribution for header in self._headers])
         schema = self._build_schema() if self._is_first_step else None
         digests = stats.blocks

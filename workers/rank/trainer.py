@@ -22,7 +22,8 @@ this order:
                      an all-gather of headers commits the step, and the generation ends
     after_step       AnomalyGuard adds a restore point; Evaluator evaluates; ScriptHook runs an elastic script's
                      callbacks; Checkpointer saves
-    after_training   only at the end: ScriptHook runs the rest of the script
+    after_training   only at the end: SupervisionHook checks a script's training cell; ScriptHook runs the rest of
+                     the script
 
 A step is committed once all members have applied it. A generation begins with `reconcile`, the exchange of tensor names
 and then `after_step`, unless it only saves the state of a job that stops. Members that leave for a newer plan skip
@@ -70,6 +71,7 @@ from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_ac
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.rolling_out import create_rollout_hook
 from workers.rank.step_times import StepWatch
+from workers.rank.supervising import SupervisionHook
 from workers.rank.transport_switch import TransportSwitch
 
 Outcome = Result | Literal["stopped", "left"]
@@ -122,6 +124,8 @@ class Trainer:
         schedules_evaluations = work.evaluate_every or work.eval_on_start or work.monitor is not None
         if schedules_evaluations:
             hooks.append(self._evaluator)
+        if (supervisor := self.rank_state.engine.model.supervisor) is not None:
+            hooks.append(SupervisionHook(self.generation, supervisor))
         hooks += [create(self.generation) for create in PROGRAM_HOOKS]
         return [*hooks, self._checkpointer]
 

@@ -185,6 +185,132 @@ class Normalizing(Step):
         return loss
 
 
+class Late(Step):
+    """Trains as `Step` does for 10 steps, and from then on as `step_late` does."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(network, loss, optimizer)
+        self.steps = Parameter(Tensor(0, ms.int32), "steps", requires_grad=False)
+        self.calls = 0
+
+    def construct(self, x, y):
+        ops.assign_add(self.steps, Tensor(1, ms.int32))
+        if self.steps > 10:
+            loss, gradients = self.step_late(x, y)
+        else:
+            loss, gradients = self.differentiate(x, y)
+            gradients = self.grad_reducer(gradients)
+        self.optimizer(gradients)
+        return loss
+
+
+class LateFeatures(Late):
+    def step_late(self, x, y):
+        return self.differentiate(x * 2, y)
+
+
+class LateLabels(Late):
+    def step_late(self, x, y):
+        return self.differentiate(x, ops.minimum(y, 1))
+
+
+class LateWeights(Late):
+    def step_late(self, x, y):
+        ops.assign(self.weights[0], self.weights[0] + 0.1)
+        return self.differentiate(x, y)
+
+
+class LateTwice(Late):
+    def step_late(self, x, y):
+        first, second = self.differentiate(x, y), self.differentiate(x, y)
+        return first[0], self.map(ops.add, first[1], second[1])
+
+
+class LateBatch(Late):
+    def step_late(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        return loss, self.map(ops.partial(ops.mul, y[0] + 2.0 * y[1] + 4.0 * y[2] + 8.0 * y[3]), gradients)
+
+
+class LateClipping(Late):
+    def step_late(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        return loss, self.grad_reducer(ops.clip_by_global_norm(gradients, 0.3))
+
+
+class LateLoss(Late):
+    def step_late(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        return loss, self.map(ops.partial(ops.mul, loss), self.grad_reducer(gradients))
+
+
+class LateCounter(Late):
+    def step_late(self, x, y):
+        self.calls += 1
+        return self.differentiate(x, y)
+
+
+class Spoiled(nn.WithLossCell):
+    """Has a loss and gradients of NaN for some batches."""
+
+    def construct(self, x, y):
+        return self._loss_fn(self._backbone(x), y) * ops.sqrt(ops.sign(1.5 - x[0, 0]))
+
+
+class Skipping(nn.Cell):
+    """Differentiates a function of the loss with a penalty, and skips the steps whose loss is high or NaN."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(auto_prefix=False)
+        self.network = Spoiled(network, loss)
+        self.optimizer = optimizer
+        self.weights = optimizer.parameters
+        self.differentiate = ms.value_and_grad(self.forward, None, self.weights)
+
+    def forward(self, x, y):
+        return ops.exp(self.network(x, y) / 2) + 0.1 * ops.square(self.weights[-1]).sum()
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        if loss < 1.95:
+            self.optimizer(gradients)
+        return loss
+
+
+class Guarding(Step):
+    """Has a threshold for the loss that no worker reaches."""
+
+    limit = 50.0
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        gradients = self.grad_reducer(gradients)
+        if loss < self.limit:
+            self.optimizer(gradients)
+        return loss
+
+
+class Disagreeing(Guarding):
+    limit = 1.15
+
+
+class Hooked(Step):
+    """Has a gradient hook that is neither linear nor idempotent."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(network, loss, optimizer)
+        network.last.weight.register_hook(squash)
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        self.optimizer(self.grad_reducer(gradients))
+        return loss
+
+
+def squash(gradient):
+    return 4 * ops.tanh(gradient / 8)
+
+
 NETWORKS = {
     "plain": Net,
     "batch_norm": lambda: Net(nn.BatchNorm1d(8)),
@@ -198,4 +324,5 @@ CELLS = {
     cell.__name__: cell
     for cell in (Clipping, ClippingFirst, Scaling, Auxiliary, Inline, Sharpness, Smoothing, Normalizing)
 }
+CELLS |= {cell.__name__: cell for cell in (Skipping, Guarding, Disagreeing, Hooked, *Late.__subclasses__())}
 CELLS["TwoLosses"] = lambda network, loss, optimizer: nn.TrainOneStepCell(TwoLosses(network, loss), optimizer, None)

@@ -226,7 +226,9 @@ class CallbackLoop:
 def refuse_callbacks(call: TrainCall) -> None:
     """Raise ProgramError for MindSpore's own ways to change the training from outside the cell."""
     for item in training_loop.list_callbacks(call.arguments["list_callback"]):
-        if isinstance(item, train.LearningRateScheduler | train.ReduceLROnPlateau):
+        if isinstance(item, train.ReduceLROnPlateau):
+            raise ProgramError(Reason.of("elastic_plateau", where=call.where))
+        if isinstance(item, train.LearningRateScheduler):
             raise ProgramError(Reason.of("elastic_rate_callback", where=call.where, name=type(item).__name__))
         if isinstance(item, train.EarlyStopping) and item.restore_best_weights:
             raise ProgramError(Reason.of("elastic_best_weights", where=call.where))

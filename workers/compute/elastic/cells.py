@@ -1,14 +1,17 @@
 """The two halves of a script's training cell: the loss that the rank differentiates, and the update.
 
 A cell with its own code, for clipping, loss scaling or an average, still runs that code. Its network is replaced by a
-`StandIn`, whose gradient is the all-reduced one. comparison.py shows that this gives the cell's own update.
+`StandIn`, which returns the real loss, and whose gradient is the all-reduced one. comparison.py shows at startup that
+this gives the cell's own update, and supervision.py that it continues to.
 """
 
 import linecache
+import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import mindspore as ms
+import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 
 from workers.compute.internals.cells import get_children
@@ -16,7 +19,12 @@ from workers.compute.rng.dropout import KEY_PREFIX
 
 TEST_FREQUENCY = 30.0
 """Makes the test gradient change noticeably with the weights."""
+GRADIENTS = "muster_gradients"
+"""The update passes `{GRADIENTS: gradients}` as the first column. Unlike a tuple, a dict allows no tensor operation."""
+CALLS, BACKWARD_PASSES, OTHER_INPUTS, OTHER_WEIGHTS = range(4)
+"""The entries of `Scratch.counts`."""
 cast = ops.Cast()
+apply = ops.Map()
 
 
 def flatten_outputs(value: Any) -> tuple[Any, ...]:
@@ -75,20 +83,83 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
         return values
 
 
+@ms.jit_class
+class Scratch:
+    """What an update and its stand-in exchange with the rank. As no cell owns these parameters, they are not state."""
+
+    def __init__(self, network: nn.Cell, outputs: Any, columns: Sequence[Tensor]) -> None:
+        count = len(flatten_outputs(outputs))
+        self.parameters: list[Parameter] = []
+        self.watched = tuple(network.get_parameters())
+        self.is_updating = False
+        """Whether the update is running or being compiled. Any other caller of the stand-in gets the network."""
+        self.test: Parameter | None = None
+        """If set, a test function replaces the network. It has the amplitude of each output's gradient."""
+        self.values = self._create(np.ones(count, np.float32))
+        """The mean of each output of the network."""
+        self.spread = self._create(np.zeros((), np.float32))
+        """Unless it is 0, the elements of an output differ from their mean."""
+        self.columns = tuple(map(self._create, columns))
+        """What the cell gets after the first column. It may only pass them on, so they need not be the step's."""
+        self.originals = tuple(map(self._create, columns))
+        self.sums = self._create(np.zeros(len(self.watched), np.float32))
+        """Of each parameter of the network, when the update began."""
+        self.counts = self._create(np.zeros(4, np.float32))
+        self.output_gradients = self._create(np.zeros(2 * count, np.float32))
+        """The mean of the gradient of each output, followed by its correlation with `create_ramp`."""
+        self.communicated = self._create(np.zeros((), np.float32))
+        """The sum of all inputs of collectives."""
+
+    def _create(self, values: Any) -> Parameter:
+        tensor = Tensor(values.asnumpy().copy(), values.dtype) if isinstance(values, Tensor) else Tensor(values)
+        self.parameters.append(Parameter(tensor, f"muster_scratch_{len(self.parameters)}", requires_grad=False))
+        return self.parameters[-1]
+
+
 class Inject(nn.Cell):  # type: ignore[misc]
-    """Zero, with a given gradient. The product of both would be NaN after an overflow."""
+    """Zeros, the first of which has the given gradients. A product of weights and gradients could be NaN.
 
-    def construct(self, weight: Tensor, gradient: Tensor) -> Tensor:
-        """Return zero. The compiler would replace a constant, and lose `bprop` with it."""
-        return cast(weight.reshape(-1)[:1], ms.float32).sum() * 0
+    One call covers all weights, because compiling a `bprop` for each takes most of a minute for GoogLeNet.
+    """
 
-    def bprop(self, weight: Tensor, gradient: Tensor, output: Tensor, d_output: Tensor) -> tuple[Tensor, Tensor]:
-        """Return `gradient`, scaled as the loss is."""
-        return cast(gradient * d_output, weight.dtype), gradient
+    def construct(self, like: Tensor, weights: tuple[Tensor, ...], gradients: tuple[Tensor, ...]) -> Tensor:
+        """Return zeros. The compiler would replace a constant, and lose `bprop` with it. It drops unused inputs."""
+        return ops.depend(like * 0, (weights, gradients))
+
+    def bprop(self, like: Tensor, weights: Any, gradients: Any, output: Tensor, d_output: Tensor) -> Any:
+        """Return `gradients`, scaled as the loss is. MindSpore misreads a result that begins with a tuple."""
+        return like, apply(ops.partial(_scale, d_output[0]), weights, gradients), gradients
 
 
-def _inject(cell: Inject, weight: Tensor, gradient: Tensor) -> Tensor:
-    return cell(weight, gradient)
+def _scale(factor: Tensor, weight: Tensor, gradient: Tensor) -> Tensor:
+    return cast(gradient * factor, weight.dtype)
+
+
+def sum_elements(tensor: Tensor) -> Tensor:
+    """Return a tensor's sum in float32."""
+    return cast(tensor, ms.float32).sum()
+
+
+def _count_changes(before: Tensor, after: Any) -> Tensor:
+    """Return the number of elements that differ, except those that were NaN. It is 1 for another shape."""
+    if not isinstance(after, Tensor) or before.shape != after.shape:
+        return ops.ones((), ms.float32)
+    old = cast(before, ms.float32)
+    return ops.stop_gradient(
+        sum_elements(ops.logical_and(old != cast(after, ms.float32), ops.logical_not(ops.isnan(old))))
+    )
+
+
+def _create_recorder(scratch: Scratch) -> Callable[[Tensor], Tensor]:
+    """Return the identity, whose backward pass is counted in `scratch`."""
+    one_pass = Tensor(np.eye(4, dtype=np.float32)[BACKWARD_PASSES])
+
+    def record(gradient: Tensor) -> Tensor:
+        ops.assign_add(scratch.counts, ops.depend(one_pass, gradient))
+        ops.assign(scratch.output_gradients, gradient)
+        return gradient
+
+    return ops.InsertGradientOf(record)  # type: ignore[no-any-return]
 
 
 def _compute_test_term(phase: Tensor, weight: Tensor) -> Tensor:
@@ -106,18 +177,17 @@ def compute_phase(batch: Sequence[Tensor]) -> Tensor:
 class StandIn(nn.Cell):  # type: ignore[misc]
     """Takes the network's place in the training cell, and is the network for any caller but the update.
 
-    If its first argument is a tuple of gradients, it returns `outputs` filled with ones, whose gradients are those.
+    For the update, it returns `scratch.values` in the shapes of `outputs`, and records in `scratch` how it is used.
     """
 
-    def __init__(self, network: nn.Cell, weights: Sequence[Parameter], outputs: Any) -> None:
+    def __init__(self, network: nn.Cell, weights: Sequence[Parameter], outputs: Any, scratch: Scratch) -> None:
         super().__init__(auto_prefix=False)
         self.muster_weights = ParameterTuple(weights)  # first, or a weight's name could be the network's attribute
         self.muster_network = network
         self.muster_outputs = outputs
+        self.muster_scratch = scratch
         self.muster_inject = Inject()
-        self.muster_map = ops.Map()
-        self.muster_test: tuple[Tensor, ...] | None = None
-        """If set, the network is replaced by a test function. Each output has a row: its value and its amplitude."""
+        self.muster_record = _create_recorder(scratch)
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -129,49 +199,75 @@ class StandIn(nn.Cell):  # type: ignore[misc]
 
     def muster_compute(self, inputs: tuple[Any, ...]) -> Any:
         """See the class, and `create_stand_in`."""
+        scratch = self.muster_scratch
+        like = cast(ops.isnan(ops.concat((scratch.values, scratch.values))), ms.float32)
+        if scratch.test is not None:
+            term = ops.addn(apply(ops.partial(_compute_test_term, compute_phase(inputs)), self.muster_weights))
+            return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test)
+        if isinstance(inputs[0], dict):
+            # It is 1, but another node in each call. The compiler would otherwise count equal backward passes once.
+            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:])[CALLS] > 0, ms.float32))
+            zeros = self.muster_inject(like, self.muster_weights, inputs[0][GRADIENTS])
+            return self.muster_fill(self.muster_record(zeros) * one)
+        if scratch.is_updating:
+            return self.muster_fill(ops.depend(like * 0, self.muster_count(1, inputs[1:])))
+        return self.muster_network(*inputs)
+
+    def muster_count(self, changes: int, columns: tuple[Any, ...]) -> Tensor:
+        """Count a call, and what differs from the call that the rank has made of the network."""
+        scratch = self.muster_scratch
+        one = ops.ones((), ms.float32)
+        inputs = one * changes
+        for index in range(len(columns)):
+            inputs = inputs + _count_changes(scratch.originals[index], columns[index])
+        weights = _count_changes(scratch.sums, ops.stop_gradient(ops.stack(apply(sum_elements, scratch.watched))))
+        ops.assign_add(scratch.counts, ops.stack((one, one * 0, inputs, weights)))
+        return scratch.counts * 1
+
+    def muster_fill(self, zeros: Tensor) -> Any:
+        """Return the outputs. The gradient of `zeros` is what `Scratch.output_gradients` describes."""
+        scratch = self.muster_scratch
         likes = flatten_outputs(self.muster_outputs)
-        if isinstance(inputs[0], tuple):
-            zero = ops.addn(self.muster_map(ops.partial(_inject, self.muster_inject), self.muster_weights, inputs[0]))
-            others = tuple([ops.ones_like(like) for like in likes[1:]])
-            return rebuild_outputs(self.muster_outputs, (_spread(1.0, zero, likes[0]),) + others)  # noqa: RUF005
-        if self.muster_test is None:
-            return self.muster_network(*inputs)
-        phase = compute_phase(inputs)
-        term = ops.addn(self.muster_map(ops.partial(_compute_test_term, phase), self.muster_weights))
-        zero = term - ops.stop_gradient(term)
-        rows = self.muster_test
-        leaves = tuple([_spread(rows[at][0], zero * rows[at][1], likes[at]) for at in range(len(likes))])
+        leaves = ()
+        for index in range(len(likes)):
+            like = likes[index]
+            leaf = scratch.values[index] + zeros[index] / like.size
+            if like.size > 1:
+                amplitude = scratch.spread * (1000.0 if like.dtype == ms.float32 else 8.0)  # rounding keeps the mean
+                leaf = leaf + (amplitude + zeros[len(likes) + index] / like.size) * create_ramp(like)
+            leaves += (cast(ops.broadcast_to(leaf, like.shape), like.dtype),)  # type: ignore[assignment]
         return rebuild_outputs(self.muster_outputs, leaves)
 
 
-def create_stand_in(network: nn.Cell, weights: Sequence[Parameter], outputs: Any, columns: int) -> StandIn:
+def create_ramp(like: Tensor) -> Tensor:
+    """Return a tensor of the same shape whose elements rise from -1 to 1."""
+    return (cast(ops.arange(like.size), ms.float32) * (2 / (like.size - 1)) - 1).reshape(like.shape)
+
+
+def create_stand_in(network: nn.Cell, weights: Sequence[Parameter], outputs: Any, batch: Sequence[Tensor]) -> StandIn:
     """Return a stand-in with one argument per column, since a graph cannot differentiate `construct(*inputs)`."""
-    names = "".join(f"column_{index}, " for index in range(columns))
+    names = "".join(f"column_{index}, " for index in range(len(batch)))
     lines = [f"def construct(self, {names}):\n", f"    return self.muster_compute(({names}))\n"]
-    file = f"<stand-in for {columns} columns>"
-    linecache.cache[file] = 0, None, lines, file  # the compiler reads the source
+    file = os.devnull  # the compiler logs an error for each node whose file does not exist
+    linecache.cache[file] = 0, None, lines, file  # it reads the source from here
     members = {"__name__": __name__}
     exec(compile("".join(lines), file, "exec"), members)  # noqa: S102 - no user's text is in it
-    return type("StandIn", (StandIn,), {"construct": members["construct"]})(network, weights, outputs)  # type: ignore[no-any-return]
-
-
-def _spread(value: Any, zero: Tensor, like: Tensor) -> Tensor:
-    """Return a tensor of `value` whose sum has the gradient of `zero`."""
-    return cast(ops.broadcast_to(value + zero / like.size, like.shape), like.dtype)
+    kind = type("StandIn", (StandIn,), {"construct": members["construct"]})
+    return kind(network, weights, outputs, Scratch(network, outputs, batch[1:]))  # type: ignore[no-any-return]
 
 
 class CellUpdate(nn.Optimizer):  # type: ignore[misc]
-    """Updates the weights by running the training cell, whose network is a `StandIn`.
+    """Updates the weights by running the training cell, whose network is a `StandIn` with this `scratch`.
 
-    `outputs` holds the means of the cell's outputs in the last update, such as its overflow flag.
+    `outputs` holds a zero, and then the means of the cell's outputs in the last update, such as its overflow flag.
     """
 
-    def __init__(self, cell: nn.Cell, weights: Sequence[Parameter], batch: Sequence[Tensor], output_count: int) -> None:
+    def __init__(self, cell: nn.Cell, weights: Sequence[Parameter], scratch: Scratch, output_count: int) -> None:
         super().__init__(0.0, list(weights))
         for name in ("learning_rate", "global_step"):  # the script's own optimizer keeps these names
             getattr(self, name).name = f"muster_{name}"
         self.cell = cell
-        self.others = tuple(batch[1:])
+        self.scratch = scratch
         self.outputs = Parameter(ops.zeros(output_count + 1, ms.float32), "muster_outputs", requires_grad=False)
 
     def get_parameters(self, expand: bool = True) -> Iterator[Parameter]:
@@ -180,8 +276,12 @@ class CellUpdate(nn.Optimizer):  # type: ignore[misc]
 
     def construct(self, gradients: tuple[Tensor, ...]) -> Tensor:
         """Apply unscaled gradients."""
-        means = (ops.zeros((), ms.float32),)  # MindSpore cannot stack nothing
-        for output in flatten_outputs(self.cell(gradients, *self.others)):
+        scratch = self.scratch
+        zero = ops.zeros((), ms.float32)
+        ops.assign(scratch.counts, ops.zeros_like(scratch.counts))
+        ops.assign(scratch.communicated, zero)
+        ops.assign(scratch.sums, ops.stack(apply(sum_elements, scratch.watched)))
+        means = (zero,)  # MindSpore cannot stack nothing
+        for output in flatten_outputs(self.cell({GRADIENTS: gradients}, *scratch.columns)):
             means += (cast(output, ms.float32).mean(),)  # type: ignore[assignment]
-        values = ops.stack(means)
-        return ops.assign(self.outputs, ops.select(ops.isfinite(values), values, ops.zeros_like(values)))
+        return ops.assign(self.outputs, ops.stack(means))

@@ -2,12 +2,13 @@
 
 A test function takes the network's place on the cell's own side. It is cheap, needs no random numbers, and depends on
 each weight and column, so a cell that changes its inputs or evaluates the loss elsewhere gets another gradient. The
-conformance check compares the real network's gradients. Both sides run in the script's execution mode.
+conformance check compares the real network's gradients.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from itertools import product
 from typing import Any, TypeVar
 
 import mindspore as ms
@@ -15,12 +16,11 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import copy_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
-from workers.compute.elastic.cells import TEST_FREQUENCY, StandIn, compute_phase, flatten_outputs
-from workers.compute.elastic.world import Collective
+from workers.compute.elastic.cells import GRADIENTS, TEST_FREQUENCY, Scratch, StandIn, compute_phase, flatten_outputs
+from workers.compute.elastic.gradient_hooks import muting_hooks
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.eager.update import without_jit
 from workers.numerics.state import Array
@@ -30,8 +30,6 @@ AMPLITUDES = 1e-5, 300.0, 0.02
 """Of the gradients in consecutive steps. Any usual threshold clips the second, and none clips the first."""
 TOLERANCE = 1e-3
 HALF_TOLERANCE = 3e-2
-FIRST_VALUE = 3.0
-"""The test function's outputs count up from this, whereas those of the update's side are 1."""
 
 
 class Call(nn.Cell):  # type: ignore[misc]
@@ -46,16 +44,28 @@ class Call(nn.Cell):  # type: ignore[misc]
         return self.cell(*inputs)
 
 
+class CallWithGradients(Call):
+    """Calls a training cell as `CellUpdate` does."""
+
+    def __init__(self, cell: nn.Cell, scratch: Scratch) -> None:
+        super().__init__(cell)
+        self.scratch = scratch
+
+    def construct(self, gradients: tuple[Tensor, ...]) -> Any:  # type: ignore[override]
+        """Return the cell's outputs."""
+        return self.cell({GRADIENTS: gradients}, *self.scratch.columns)
+
+
 @dataclass(frozen=True, slots=True)
 class Agreement:
     """How the two sides agree."""
 
     sums_all: bool
     """Whether the cell differentiates the sum of all outputs of its network, or only the first."""
+    mutes_hooks: bool
+    """Whether the update skips the gradient hooks of the weights, which have run in the network's backward pass."""
     outputs: Any
     """An example of what the cell returns."""
-    followed: tuple[int | None, ...]
-    """For each tensor in `outputs`, the output of the network to which it is proportional, if any."""
 
 
 def run_uncompiled(function: Callable[[], Result]) -> Result:
@@ -98,80 +108,81 @@ def restoring(parameters: Sequence[Parameter]) -> Iterator[list[Array]]:
 
 
 class CellComparison:
-    """Runs a cell whose network is `stand_in`. The update's side gets the first batch, and its own the second."""
+    """Runs a cell whose network is `stand_in`, and whose backward pass has the loss scale `read_scale()`.
 
-    def __init__(self, cell: nn.Cell, stand_in: StandIn, batches: Sequence[Sequence[Tensor]]) -> None:
+    The cell's own side gets `batch`, for which the network returns `outputs`. Their shapes may differ from those
+    of the update's side, as in an epoch's last step.
+    """
+
+    def __init__(
+        self, cell: nn.Cell, stand_in: StandIn, batch: Sequence[Tensor], outputs: Any, read_scale: Callable[[], Any]
+    ) -> None:
         self._cell = cell
         self._stand_in = stand_in
-        self._batches = batches
+        self._batch = batch
+        self._outputs = outputs
+        self._read_scale = read_scale
         self._state = list(cell.get_parameters())
-        self._likes = flatten_outputs(stand_in.muster_outputs)
+        self._likes = flatten_outputs(outputs)
 
     def compare(self) -> Agreement | Reason:
         """Return how the updates agree, or how they differ. The cell's own errors are raised."""
         with restoring(self._state) as initial:
-            own, own_outputs = self._run_own()
-        floats = [index for index, like in enumerate(self._likes) if like.is_floating_point()]
+            own = self._run_own()
+        floats = tuple(index for index, like in enumerate(self._likes) if like.is_floating_point())
+        # A hook that is idempotent, such as a mask, may also have to see what the cell adds to the gradient.
+        mutings = (True, False) if any(item.hooks() for item in self._stand_in.muster_weights) else (True,)
         difference = Reason("")
-        for terms in dict.fromkeys([tuple(floats), (0,)]):
+        for terms, mutes_hooks in product(dict.fromkeys([floats, (0,)]), mutings):
             with restoring(self._state), nullcontext() if is_graph_mode() else without_jit():  # as the job updates
-                found, outputs = self._run_update(sum(index + 1 for index in terms))
+                found, outputs = self._run_update(sum(index + 1 for index in terms), mutes_hooks=mutes_hooks)
             if not (name := self._find_difference(initial, own, found)):
-                return Agreement(terms == tuple(floats), outputs, self._match_outputs(own_outputs, outputs))
+                return Agreement(terms == floats, mutes_hooks, outputs)
             difference = difference or Reason.of("elastic_cell_differs", name=name)
         return difference
 
-    def find_nonlinear(self, collectives: Sequence[Collective]) -> Collective | None:
-        """Return a collective whose input is not affine in the gradient. Averaging earlier would change that input."""
-        for index, each in enumerate(collectives):
-            each.seen = Parameter(Tensor(0.0, ms.float32), f"muster_seen_{index}", requires_grad=False)
-        try:
-            zero, small, large = (self._measure_inputs(collectives, factor) for factor in (0.0, 0.01, 300.0))
-        finally:
-            for each in collectives:
-                del each.seen  # MindSpore would keep None among the cell's parameters
-                each.seen = None
-        is_affine = np.isclose((small - zero) / 0.01, (large - zero) / 300.0, rtol=HALF_TOLERANCE, atol=0)
-        return next((each for each, flag in zip(collectives, is_affine, strict=True) if not flag), None)
-
-    def _measure_inputs(self, collectives: Sequence[Collective], factor: float) -> Array:
-        seen = [each.seen for each in collectives]
-        call = Call(self._cell)
-        with restoring([*self._state, *seen]):
-            for scale in AMPLITUDES:  # several steps, since a cell may accumulate before it communicates
-                gradients = [np.full(item.shape, factor * scale, np.float32) for item in self._stand_in.muster_weights]
-                call(self._convert(gradients), *self._batches[0][1:])
-            return np.array(read_values(seen), np.float64)
-
-    def _run_own(self) -> tuple[list[list[Array]], Any]:
-        rows = [Parameter(np.zeros(2, np.float32), f"muster_test_{index}", False) for index in range(len(self._likes))]
-        self._stand_in.muster_test = tuple(rows)
+    def _run_own(self) -> list[list[Array]]:
+        stand_in = self._stand_in
+        count = len(self._likes)
+        factors = np.concatenate((np.arange(1, count + 1), np.zeros(count))).astype(np.float32)
+        amplitudes = Parameter(Tensor(factors), "muster_test", requires_grad=False)
+        outputs = stand_in.muster_outputs
+        stand_in.muster_scratch.test = amplitudes
+        stand_in.muster_outputs = self._outputs
         call = Call(self._cell)
         states = []
         try:
             for amplitude in AMPLITUDES:
-                for index, row in enumerate(rows):
-                    copy_tensor(row, Tensor([FIRST_VALUE + index, amplitude * (index + 1)], ms.float32))
-                outputs = _copy_outputs(call(*self._batches[1]))
+                restore_tensor(amplitudes, factors * amplitude)
+                call(*self._batch)
                 states.append(read_values(self._state))
         finally:
-            self._stand_in.muster_test = None
-        return states, outputs
+            stand_in.muster_scratch.test = None
+            stand_in.muster_outputs = outputs
+        return states
 
-    def _run_update(self, factor: int) -> tuple[list[list[Array]], Any]:
-        phase = compute_phase(self._batches[1]).asnumpy()
-        call = Call(self._cell)
+    def _run_update(self, factor: int, *, mutes_hooks: bool) -> tuple[list[list[Array]], Any]:
+        phase = compute_phase(self._batch).asnumpy()
+        weights = self._stand_in.muster_weights
+        call = CallWithGradients(self._cell, self._stand_in.muster_scratch)
         states = []
         for amplitude in AMPLITUDES:
-            weights = (each.astype(np.float32) for each in read_values(self._stand_in.muster_weights))
-            gradients = [np.cos(each * np.float32(TEST_FREQUENCY) + phase) * (amplitude * factor) for each in weights]
-            outputs = _copy_outputs(call(self._convert(gradients), *self._batches[0][1:]))
+            values = (each.astype(np.float32) for each in read_values(weights))
+            gradients = (np.cos(each * np.float32(TEST_FREQUENCY) + phase) * (amplitude * factor) for each in values)
+            hooked = tuple(map(self._run_hooks, weights, gradients))
+            with muting_hooks(mutes_hooks):
+                outputs = _copy_outputs(call(ms.mutable(hooked)))
             states.append(read_values(self._state))
         return states, outputs
 
-    def _convert(self, gradients: Sequence[Array]) -> tuple[Tensor, ...]:
-        pairs = zip(gradients, self._stand_in.muster_weights, strict=True)
-        return ms.mutable(tuple(Tensor(np.asarray(values), weight.dtype) for values, weight in pairs))  # type: ignore[no-any-return]
+    def _run_hooks(self, weight: Parameter, values: Array) -> Tensor:
+        """Return a gradient as the network's backward pass would leave it."""
+        gradient = Tensor(np.asarray(values), weight.dtype)
+        for hook in weight.hooks():
+            scaled = (gradient * self._read_scale()).astype(weight.dtype)
+            result = hook(scaled)
+            gradient = ((scaled if result is None else result) / self._read_scale()).astype(weight.dtype)
+        return gradient
 
     def _find_difference(self, initial: list[Array], own: list[list[Array]], found: list[list[Array]]) -> str:
         """Return the name of the first parameter that the two sides change differently."""
@@ -185,11 +196,6 @@ class CellComparison:
                 if not (is_equal or np.linalg.norm(actual - expected) <= allowed):
                     return str(item.name)
         return ""
-
-    def _match_outputs(self, own: Any, found: Any) -> tuple[int | None, ...]:
-        means = ([float(leaf.asnumpy().mean()) for leaf in flatten_outputs(each)] for each in (own, found))
-        indices = [round(one / other - FIRST_VALUE) if other else -1 for one, other in np.nan_to_num([*means]).T]
-        return tuple(index if 0 <= index < len(self._likes) else None for index in indices)
 
 
 def _copy_outputs(value: Any) -> Any:

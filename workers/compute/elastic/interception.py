@@ -4,16 +4,16 @@ import ast
 import inspect
 import linecache
 import signal
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from mindspore import nn
 from mindspore.train import Model
 
-from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.elastic.gradient_hooks import intercept_hooks
+from workers.compute.elastic.later_calls import find_next_call, is_in_loop
+from workers.compute.elastic.own_loops import OwnLoopGuard
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.internals import training_loop
 
@@ -33,52 +33,42 @@ class TrainCall:
 def intercept_training(script: ScriptThread) -> None:
     """Make the script pause with its `TrainCall`, and make the call return when the script continues."""
     calls: list[TrainCall] = []
+    guard = OwnLoopGuard(script)
 
     def intercept(loop: Callable[..., None], *, is_sink: bool) -> Callable[..., None]:
         def pause(*args: Any, **kwargs: Any) -> None:
             where = script.name_caller()
             if calls:
-                raise ProgramError(Reason.of("elastic_second_call", where=where, first=calls[0].where))
-            _refuse_loop(script)
+                script.refuse(Reason.of("elastic_second_call", where=where, first=calls[0].where))
+            _refuse_later_calls(script)
             bound = inspect.signature(loop).bind(*args, **kwargs)
             bound.apply_defaults()
             arguments = dict(bound.arguments)
             sink_size = arguments.pop("sink_size", None)
             calls.append(TrainCall(arguments.pop("self"), arguments, sink_size, where))
-            for kind in guarded:
-                del kind.__call__
+            guard.close()
             script.pause(calls[0])
 
         return pause
 
-    def refuse_step(*_: Any, **__: Any) -> None:
-        raise ProgramError(Reason.of("elastic_own_loop", where=script.name_caller()))
-
-    guarded = [kind for kind in (nn.Optimizer, nn.TrainOneStepCell) if "__call__" not in vars(kind)]
-    for kind in guarded:
-        kind.__call__ = refuse_step
     training_loop.wrap_loops(intercept)
+    intercept_hooks()
     Model.build = lambda *_, **__: None  # it would compile the script's own training step
     # Only the main thread may install a handler, and the rank's own handles preemption.
     signal.signal = lambda number, handler: signal.getsignal(number)  # type: ignore[assignment]
 
 
-def _refuse_loop(script: ScriptThread) -> None:
-    """Refuse a call within a loop now, instead of at its second iteration."""
-    for frame in script.list_frames(None):
-        if _is_in_loop(frame):
-            raise ProgramError(Reason.of("elastic_call_in_loop", where=script.name_line(frame.filename, frame.lineno)))
+def _refuse_later_calls(script: ScriptThread) -> None:
+    """Refuse a second call now if the source shows it, instead of after the first has trained."""
+    frames = script.list_frames(None)
+    for frame in frames:
+        if is_in_loop(_parse(frame.filename), frame.lineno or 0):
+            script.refuse(Reason.of("elastic_call_in_loop", where=script.name_line(frame.filename, frame.lineno)))
+    for frame in frames[-1:]:
+        if line := find_next_call(_parse(frame.filename), frame.lineno or 0):
+            where = script.name_line(frame.filename, line)
+            script.refuse(Reason.of("elastic_second_call", where=where, first=script.name_caller()))
 
 
-def _is_in_loop(frame: traceback.FrameSummary) -> bool:
-    line = frame.lineno or 0
-    tree = ast.parse("".join(linecache.getlines(frame.filename)))
-    kinds = ast.For, ast.While, ast.FunctionDef
-    enclosing = [
-        node for node in ast.walk(tree) if isinstance(node, kinds) and node.body[0].lineno <= line <= _find_end(node)
-    ]
-    return bool(enclosing) and not isinstance(max(enclosing, key=lambda node: node.lineno), ast.FunctionDef)
-
-
-def _find_end(node: ast.For | ast.While | ast.FunctionDef) -> int:
-    return node.body[-1].end_lineno or 0
+def _parse(file: str) -> ast.Module:
+    return ast.parse("".join(linecache.getlines(file)))

@@ -4,7 +4,6 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from types import FunctionType
 from typing import Any
 
@@ -16,6 +15,7 @@ from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.cells.modes import STATISTICS
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.cells import CellUpdate, ScriptLoss, create_stand_in, flatten_outputs, rebuild_outputs
 from workers.compute.elastic.comparison import (
     Agreement,
@@ -26,9 +26,10 @@ from workers.compute.elastic.comparison import (
     run_uncompiled,
     write_values,
 )
+from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
-from workers.compute.internals.cells import get_children
+from workers.compute.internals.cells import get_children, has_hooks
 from workers.compute.optimizers.factory import loss_scale
 from workers.numerics.state import Array
 from workers.program import BufferKind, Program
@@ -46,18 +47,23 @@ class Split:
     program: Program
     outputs: Any
     """An example of what the cell returns."""
-    followed: tuple[int | None, ...]
-    """See Agreement."""
-    update: CellUpdate | None = None
+    supervisor: UpdateSupervisor | None = None
+    """Set if the cell's own code runs."""
+
+    @property
+    def followed(self) -> tuple[Any, ...]:
+        """The tensors among `outputs`, whose means the callbacks get."""
+        return flatten_outputs(self.outputs)
 
     def compute_means(self, metrics: Mapping[str, float]) -> Array:
         """Return the mean of each of the cell's outputs in the last step, given that step's metrics."""
-        means = [1.0 if index is None else metrics.get(f"output_{index}", metrics["loss"]) for index in self.followed]
-        return np.array(means) * (1.0 if self.update is None else self.update.outputs.asnumpy()[1:])
+        if self.supervisor is not None:
+            return self.supervisor.means
+        return select_outputs(metrics, len(self.followed))
 
     def build_outputs(self, means: Array) -> Any:
         """Return the cell's outputs for the callbacks. Each tensor is filled with its mean."""
-        pairs = zip(flatten_outputs(self.outputs), means, strict=True)
+        pairs = zip(self.followed, means, strict=True)
         return rebuild_outputs(self.outputs, [Tensor(np.full(like.shape, mean), like.dtype) for like, mean in pairs])
 
 
@@ -76,11 +82,10 @@ class CellSplitter:
         self.network = self._find_network()
         self._refuse_communication()
 
-    def split(self, batches: Batches, *, is_reference: bool) -> Split:
+    def split(self, batches: Batches, *, is_reference: bool = False) -> Split:
         """Return the program, given two different micro-batches. Raises ProgramError if it would train otherwise."""
         outputs, buffers = self._run_network(batches[0])
-        is_stock = type(self._cell) is nn.TrainOneStepCell and not self._cell.return_grad
-        split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, batches, is_reference)
+        split = self._split_stock(outputs) if _is_stock(self._cell) else self._split_custom(outputs, batches)
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -108,7 +113,7 @@ class CellSplitter:
                 raise ProgramError(Reason.of("elastic_collective", where=cell.where, name="AllReduce"))
             if isinstance(cell, nn.SyncBatchNorm):
                 where = self._locate(self.network) or self._where
-                raise ProgramError(Reason.of("elastic_collective", where=where, name=f"SyncBatchNorm ({path})"))
+                raise ProgramError(Reason.of("elastic_sync_batch_norm", where=where, name=path))
 
     def _run_network(self, batch: Sequence[Tensor]) -> tuple[Any, dict[str, BufferKind]]:
         """Return an example of the network's outputs, and the buffers that it changes besides batch statistics."""
@@ -137,33 +142,43 @@ class CellSplitter:
         network = ScriptLoss(self.network, None if ratio == 1 else _create_reader(ratio, 1.0))
         hook = None if factor == 1 else _create_divider(_create_reader(1.0, factor), 1.0)
         program = Program(network, _create_factory(optimizer, self.network), (), on_gradients=hook)
-        return Split(program, outputs, tuple(range(len(flatten_outputs(outputs)))))
+        return Split(program, outputs)
 
-    def _split_custom(self, outputs: Any, batches: Batches, is_reference: bool) -> Split:
-        stand_in = create_stand_in(self.network, self._weights, outputs, len(batches[0])).set_train()
+    def _split_custom(self, outputs: Any, batches: Batches) -> Split:
+        first, other = batches
+        has_equal_shapes = [each.shape for each in first] == [each.shape for each in other]
+        is_scalar = all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
+        other_outputs = outputs if has_equal_shapes or is_scalar else self._run_network(other)[0]
+        stand_in = create_stand_in(self.network, self._weights, outputs, first).set_train()
         stand_in.set_grad(self.network.requires_grad)
         _replace_child(self._cell, self.network, stand_in)
-        agreement = self._compare(CellComparison(self._cell, stand_in, batches), is_reference)
-        update = CellUpdate(self._cell, self._weights, batches[0], len(agreement.followed))
         scale = _find_loss_scale(self._cell)
+        agreement = self._compare(CellComparison(self._cell, stand_in, other, other_outputs, _create_reader(scale, 1)))
+        update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_outputs(agreement.outputs)))
+        collectives = self.list_collectives() if self._workers > 1 else []
+        for collective in collectives:
+            collective.scratch = update.scratch
+        columns = [batch[1:] for batch in (first, other if has_equal_shapes else first)]
+        rules = CellRules(self._where, agreement, flatten_outputs(outputs), columns, self._workers, bool(collectives))
+        update.muster_supervisor = UpdateSupervisor(update, rules)
         read_ratio = _create_reader(scale, loss_scale(update))
+        is_scaled = isinstance(scale, Parameter) or read_ratio() != 1
         program = Program(
-            ScriptLoss(self.network, read_ratio, sums_all=agreement.sums_all),
+            ScriptLoss(self.network, read_ratio if is_scaled else None, sums_all=agreement.sums_all),
             _create_factory(update, self.network),
             (),
             on_gradients=_create_divider(read_ratio, loss_scale(update)),
             extra_state=[scale] if isinstance(scale, Parameter) else [],
         )
-        return Split(program, agreement.outputs, agreement.followed, update)
+        return Split(program, agreement.outputs, update.muster_supervisor)
 
-    def _compare(self, comparison: CellComparison, is_reference: bool) -> Agreement:
-        """The conformance check's reference spares the compilations, since its rank has accepted the cell."""
+    def _compare(self, comparison: CellComparison) -> Agreement:
+        """Compare in PyNative mode, which spares two compilations. A difference counts only in the script's mode."""
         name = type(self._cell).__name__
-        collectives = self.list_collectives() if self._workers > 1 and not is_reference else []
         try:
-            found = run_uncompiled(comparison.compare) if is_reference else comparison.compare()
-            is_checked = collectives and isinstance(found, Agreement)
-            nonlinear = run_uncompiled(partial(comparison.find_nonlinear, collectives)) if is_checked else None
+            found = run_uncompiled(comparison.compare)
+            if isinstance(found, Reason) and is_graph_mode():
+                found = comparison.compare()
         except WorkerError:
             raise
         except Exception as error:
@@ -172,9 +187,14 @@ class CellSplitter:
             raise ProgramError(Reason.of("elastic_cell", where=self._where, name=name, why=why)) from error
         if isinstance(found, Reason):
             raise ProgramError(Reason.of("elastic_cell", where=self._where, name=name, why=found))
-        if nonlinear is not None:
-            raise ProgramError(Reason.of("elastic_clips_first", where=self._where, name=name))
         return found
+
+
+def _is_stock(cell: nn.Cell) -> bool:
+    """Return whether a training cell does nothing but apply the reduced gradients."""
+    if type(cell) is not nn.TrainOneStepCell or cell.return_grad or has_hooks(cell):
+        return False
+    return isinstance(cell.grad_reducer, Collective | nn.Identity)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ The rank's thread and the script's thread take turns, so MindSpore never runs in
 """
 
 import math
+import os
 import sys
 import threading
 import traceback
@@ -12,7 +13,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from workers.common.error_text import format_traceback
 from workers.common.errors import ProgramError, WorkerError
@@ -38,6 +39,8 @@ class ScriptThread:
         self._reply: Future[Any] = Future()
         self._ending = ScriptEnding()
         self._is_aborted = False
+        self._refusal: ProgramError | None = None
+        self._pid = os.getpid()
         self._kept: Iterable[Any] | None = None
         """Set once the script continues after its training call."""
 
@@ -60,6 +63,18 @@ class ScriptThread:
                 self._reply.set_exception(error)
         if self._is_aborted:
             raise SystemExit(1)  # unlike the callback's own error, `except Exception` does not continue after this
+
+    def refuse(self, why: Reason) -> NoReturn:
+        """Fail the job. The script's code waits here until `abort`, so none of its handlers can ignore the refusal."""
+        self._refusal = self._refusal or ProgramError(why)
+        is_rank_waiting = not self._reply.done() and os.getpid() == self._pid
+        if not is_rank_waiting:  # if the caller ignores this, the script's next reply raises it again
+            raise self._refusal
+        self._kept = None
+        self._reply.set_exception(self._refusal)
+        while self._requests.get() is not None:
+            self._reply.set_exception(self._refusal)
+        raise SystemExit(1)
 
     def call(self, function: Callable[[], Result]) -> Result:
         """Run a function in the paused script's thread. Raises ProgramError if the script's code fails."""
@@ -101,6 +116,7 @@ class ScriptThread:
 
     def _await_reply(self) -> Any:
         error = self._reply.exception()
+        error = self._refusal or error
         if error is None:
             return self._reply.result()
         if isinstance(error, WorkerError):

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 import mindspore as ms
-from mindspore import Parameter, Tensor, nn, ops
+from mindspore import Tensor, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.elastic.cells import Scratch, flatten_outputs, sum_elements
 from workers.compute.internals.communication import ParallelMode, simulate_group
 
 REFUSED_COLLECTIVES = "AllGather", "ReduceScatter", "AlltoAll", "AlltoAllV", "Send", "Receive", "NeighborExchange"
@@ -27,8 +28,8 @@ class Collective(nn.Cell):  # type: ignore[misc]
         self.factor = factor
         self.where = where
         self.map = ops.HyperMap()
-        self.seen: Parameter | None = None
-        """If set, the sum of all inputs is added to it."""
+        self.scratch: Scratch | None = None
+        """If set, the sum of all inputs is added to its `communicated`."""
 
     def add_prim_attr(self, name: str, value: object) -> "Collective":
         """Ignore an attribute of the primitive, such as its fusion group."""
@@ -36,31 +37,38 @@ class Collective(nn.Cell):  # type: ignore[misc]
 
     def construct(self, values: Any) -> Any:
         """Take a tensor or a tuple of tensors."""
-        if self.seen is not None:
-            values = self.map(ops.partial(_add_to, self.seen), values)
+        if self.scratch is not None and self.scratch.is_updating:
+            ops.assign_add(self.scratch.communicated, ops.addn(flatten_outputs(self.map(sum_elements, values))))
         if self.factor == 1:
             return values
         return self.map(ops.partial(_multiply, self.factor), values)
-
-
-def _add_to(total: Parameter, value: Tensor) -> Tensor:
-    return ops.depend(value, ops.assign_add(total, cast(value, ms.float32).sum()))
 
 
 def _multiply(factor: float, value: Tensor) -> Tensor:
     return cast(value * factor, value.dtype)
 
 
+def _raise(why: Reason) -> None:
+    raise ProgramError(why)
+
+
 class World:
     """Simulates `workers` workers for the rest of the process. `name_caller` names the script's present line."""
 
-    def __init__(self, workers: int, name_caller: Callable[[], Reason], worker: int = 0) -> None:
+    def __init__(
+        self,
+        workers: int,
+        name_caller: Callable[[], Reason],
+        worker: int = 0,
+        refuse: Callable[[Reason], None] = _raise,
+    ) -> None:
         self.workers = workers
         self.collectives: list[Collective] = []
         """All that the script has created."""
         self.is_training = False
         """Whether the rank is computing steps. Nothing would check a collective that is created then."""
         self._name_caller = name_caller
+        self._fail = refuse
         os.environ.update(RANK_SIZE=str(workers), RANK_ID=str(worker), MS_WORKER_NUM=str(workers), DEVICE_ID="0")
         self._mode: ParallelMode = simulate_group(workers, worker, self._check_mode)
         _replace_constructor(nn.DistributedGradReducer, self._create_reducer)
@@ -76,7 +84,7 @@ class World:
 
     def _check_mode(self, mode: str) -> None:
         if self.workers > 1 and mode not in DATA_PARALLEL_MODES:
-            raise ProgramError(Reason.of("elastic_parallel_mode", where=self._name_caller(), mode=mode))
+            self._fail(Reason.of("elastic_parallel_mode", where=self._name_caller(), mode=mode))
 
     def _create_reducer(
         self, parameters: Any, mean: bool | None = None, degree: int | None = None, *_: Any, **__: Any
@@ -96,7 +104,7 @@ class World:
         return self.collectives[-1]
 
     def _refuse(self, name: str) -> None:
-        raise ProgramError(Reason.of("elastic_collective", where=self._name_caller(), name=name))
+        self._fail(Reason.of("elastic_collective", where=self._name_caller(), name=name))
 
 
 def _replace_constructor(kind: type, create: Callable[..., Any]) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 import numpy as np
 from mindspore import Parameter, Tensor
@@ -14,12 +15,13 @@ from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_reader import is_script_loss
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale, make_scaling
 from workers.compute.cells.parameters import buffers
-from workers.compute.device.arrays import LINK, Value, make_full, wait_for
+from workers.compute.device.arrays import LINK, Value, make_full, view_tensor, wait_for
 from workers.compute.device.transfer import create_transfer
 from workers.compute.engine.accumulation import find_device_kinds
 from workers.compute.engine.device_gradients import DeviceGradients, find_sum_type
 from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
+from workers.compute.engine.supervisor import Supervisor
 from workers.compute.optimizers.averaging import allocate_averages
 from workers.compute.optimizers.lazy_rows import LazyRows
 from workers.compute.optimizers.learning_rate import create_rate_reader
@@ -63,6 +65,7 @@ class Model:
         self.precision = precision
         self.update = update
         self.optimizer = update.optimizer
+        self.supervisor: Supervisor | None = vars(self.optimizer).get("muster_supervisor")
         self.weights = update.weights
         self.scale = update.scale
         self._held = {item.name: item for item in held}
@@ -207,7 +210,15 @@ class Model:
                 gradients = self._take_gradients(factor)
                 if observe is not None:
                     observe(gradients)
-                wait_for(self.transfer.run(self.update.graph, gradients))
+                run = partial(self.transfer.run, self.update.graph)
+                if self.supervisor is None:
+                    wait_for(run(gradients))
+                else:
+                    self.supervisor.apply(run, gradients, self._list_writable)
+
+    def _list_writable(self) -> dict[str, Value]:
+        keys = {cell.key.name: view_tensor(cell.key) for cell in self.network.generators}
+        return {name: self.transfer.get_value(name) for name in self.parameters} | keys
 
     @contextmanager
     def restoring_buffers(self) -> Iterator[Mapping[str, Value]]:

@@ -171,7 +171,8 @@ class GraphExecutor:
             what = Reason.of("who_update")
             proto = update.graph.get_func_graph_proto()
             graph_checks.refuse_random(what, proto + graph_checks.serialize_subgraphs(update.graph, proto))
-            graph_checks.refuse_hidden(what, proto, known | {item.name for item in update.scratch})
+            scratch = *update.scratch, *(() if model.supervisor is None else model.supervisor.parameters)
+            graph_checks.refuse_hidden(what, proto, known | {item.name for item in scratch})
         if model.program.evaluate is None:
             return
         for graphs in self.stages:

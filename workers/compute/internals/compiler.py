@@ -1,5 +1,6 @@
 """MindSpore's private compiler interfaces: progress reports, calls, MindIR export and operator substitution."""
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
@@ -7,7 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import mindspore.nn.cell as cells
-from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, context, nn, ops
+from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, context, jit, nn, ops
 from mindspore.nn.cell import _cell_graph_executor
 from mindspore.ops.function import random_func
 
@@ -50,6 +51,22 @@ def _add_report(compile_graph: Callable[..., Any], numbers: Iterator[int]) -> Ca
             return compile_graph(*args, **kwargs)
 
     return compile_and_report
+
+
+def wrap_compiled_calls(wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Callable[[], None]:
+    """Wrap the methods that run a cell in graph mode and a `jit` function. Return a function that undoes this."""
+    executor = sys.modules[jit.__module__]._JitExecutor
+    originals = [
+        (kind, name, vars(kind)[name]) for kind, name in ((nn.Cell, "compile_and_run"), (executor, "__call__"))
+    ]
+    for kind, name, method in originals:
+        setattr(kind, name, wrap(method))
+
+    def undo() -> None:
+        for kind, name, method in originals:
+            setattr(kind, name, method)
+
+    return undo
 
 
 def run_graph(graph: Callable[..., Any], inputs: Sequence[Tensor]) -> Any:

@@ -1,0 +1,65 @@
+"""Refusal of a training step that a script makes before its `Model.train` call."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any
+from unittest.mock import patch
+from weakref import WeakSet
+
+from mindspore import Parameter, nn
+from mindspore.experimental import optim
+
+from workers.common.messages.reason import Reason
+from workers.compute.elastic.thread import ScriptThread
+from workers.compute.internals.compiler import wrap_compiled_calls
+
+OPTIMIZERS = nn.Optimizer, optim.Optimizer
+"""The second is also the base class of `mint.optim`."""
+
+
+class OwnLoopGuard:
+    """Refuses a call of an optimizer. Compiled code makes none in Python, so there the guard watches its effect."""
+
+    def __init__(self, script: ScriptThread) -> None:
+        self._script = script
+        self._optimizers = WeakSet[nn.Cell]()
+        self._patches = ExitStack()
+        for kind in (*OPTIMIZERS, nn.TrainOneStepCell):
+            self._patches.enter_context(patch.object(kind, "__call__", self._refuse))
+        for kind in OPTIMIZERS:
+            self._patches.enter_context(patch.object(kind, "__init__", self._wrap_constructor(kind.__init__)))
+        self._patches.callback(wrap_compiled_calls(self._wrap_call))
+
+    def close(self) -> None:
+        """Let the optimizers run."""
+        self._patches.close()
+
+    def _wrap_constructor(self, initialize: Callable[..., None]) -> Callable[..., None]:
+        @wraps(initialize)
+        def register(optimizer: nn.Cell, *args: Any, **kwargs: Any) -> None:
+            initialize(optimizer, *args, **kwargs)
+            self._optimizers.add(optimizer)
+
+        return register
+
+    def _wrap_call(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(call)
+        def watch(*args: Any, **kwargs: Any) -> Any:
+            before = [(item, item.asnumpy().tobytes()) for each in self._optimizers for item in _list_witnesses(each)]
+            result = call(*args, **kwargs)
+            if any(item.asnumpy().tobytes() != value for item, value in before):
+                self._refuse()
+            return result
+
+        return watch
+
+    def _refuse(self, *_: Any, **__: Any) -> None:
+        self._script.refuse(Reason.of("elastic_own_loop", where=self._script.name_caller()))
+
+
+def _list_witnesses(optimizer: nn.Cell) -> list[Parameter]:
+    """Return a few small parameters that a step changes. Reading an uninitialized one would change later seeds."""
+    counters = [item for item in optimizer.get_parameters(expand=False) if item.size == 1][:4]
+    weights = sorted(optimizer.parameters, key=lambda item: item.size)[:2]
+    return [item for item in (*counters, *weights) if item.init is None]

@@ -1,0 +1,307 @@
+"""Run-time checks that a training cell's update around its `StandIn` is the one that each worker would make.
+
+In every step, the stand-in records how the cell has used it. What the cell does with its other values shows only in the
+result, so a *trial* runs the update on other values, compares the state, and undoes it. See docs/decisions/elastic.md.
+"""
+
+import io
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, get_argument, kind_of
+from workers.compute.device.arrays import (
+    Value,
+    make_full,
+    make_tensor,
+    read_tensor,
+    read_tensors,
+    view_tensor,
+    wait_for,
+)
+from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.runtime import is_graph_mode
+from workers.compute.device.transfer import write
+from workers.compute.elastic.cells import BACKWARD_PASSES, CALLS, OTHER_INPUTS, OTHER_WEIGHTS, CellUpdate
+from workers.compute.elastic.comparison import HALF_TOLERANCE, Agreement
+from workers.compute.elastic.gradient_hooks import muting_hooks
+from workers.compute.engine.side_effects import Snapshot, has_changed, take_snapshot
+from workers.compute.engine.supervisor import Run, StepFacts
+from workers.compute.optimizers.eager.value_hasher import ValueHasher
+from workers.numerics.metrics import aggregate_metrics
+from workers.numerics.records import StepRecords
+from workers.numerics.state import Array
+
+FIRST_TRIALS = 8
+"""A rank makes trials before this many of its first updates."""
+TRIAL_PERIOD = 61
+"""The steps between later trials. A prime meets every phase of a cell that accumulates gradients."""
+SMALL = 0.01
+LARGE = 300.0
+"""The elements of the trials' gradients. Any usual threshold clips the large one."""
+EXTREME_LOSSES = -1e30, 1e30, np.nan
+CELL_ERRORS = TypeError, ValueError, AttributeError, LookupError, ArithmeticError, AssertionError
+"""What a cell's own code raises, unlike a node's fault."""
+
+
+@dataclass(frozen=True, slots=True)
+class CellRules:
+    """What the startup has found out about a training cell."""
+
+    where: Reason
+    agreement: Agreement
+    likes: Sequence[Tensor]
+    """An example of each output of the network."""
+    columns: Sequence[Sequence[Tensor]]
+    """Two batches of equal shapes, without their first column."""
+    workers: int
+    communicates: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What an update has left."""
+
+    state: Sequence[Snapshot]
+    means: Array
+
+
+def select_outputs(metrics: Mapping[str, float], count: int) -> Array:
+    """Return the mean of each output of the network, given the metrics of `ScriptLoss`."""
+    return np.array([metrics.get(f"output_{index}", metrics["loss"]) for index in range(count)], np.float32)
+
+
+def find_misuse(counts: Array, gradients: Array, floats: Sequence[bool], *, sums_all: bool) -> str:
+    """Return the code of what the stand-in cannot reproduce, or "". See `Scratch` for the arrays."""
+    if counts[OTHER_INPUTS]:
+        return "elastic_cell_inputs"
+    if counts[OTHER_WEIGHTS]:
+        return "elastic_cell_weights"
+    if not counts[CALLS]:
+        return "elastic_cell_no_call"
+    if counts[BACKWARD_PASSES] > 1:
+        return "elastic_cell_gradients"
+    if not counts[BACKWARD_PASSES] or not np.isfinite(gradients).all():  # the loss scale has overflowed
+        return ""
+    means, slopes = gradients.reshape(2, -1)[:, floats]
+    errors = np.concatenate((means[1:] - (means[0] if sums_all else 0), slopes))
+    return "elastic_cell_terms" if (np.abs(errors) > 1e-3 * abs(means[0])).any() else ""
+
+
+def is_affine(zero: float, small: float, large: float) -> bool:
+    """Return whether a function's values at 0, SMALL and LARGE lie on a line. An overflow shows nothing."""
+    if not np.isfinite([zero, small, large]).all():
+        return True
+    rounding = 1e-6 * abs(zero) / SMALL
+    return bool(np.isclose((small - zero) / SMALL, (large - zero) / LARGE, rtol=HALF_TOLERANCE, atol=rounding))
+
+
+class UpdateSupervisor:
+    """Runs the updates of a `CellUpdate`, and raises ProgramError in the step that shows one to be wrong."""
+
+    _run: Run
+    _list_state: Callable[[], Mapping[str, Value]]
+
+    def __init__(self, update: CellUpdate, rules: CellRules) -> None:
+        self._update = update
+        self._scratch = update.scratch
+        self._rules = rules
+        self._floats = [like.is_floating_point() for like in rules.likes]
+        self.parameters: Sequence[Parameter] = update.scratch.parameters
+        self.read_step: Callable[[], StepFacts] | None = None
+        self.means: Array = np.zeros(update.outputs.size - 1, np.float32)
+        """Of each output of the cell in the last update."""
+        self._step = 1
+        self._updates = 0
+        self._follows_loss = False
+        """Whether the loss has changed the update in a trial, so that each worker's loss must be tried in each step."""
+
+    def apply(self, run: Run, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> None:
+        """See Supervisor.apply."""
+        self._run = run
+        self._list_state = list_state
+        if self.read_step is not None:
+            facts = self.read_step()
+            self._step = facts.step
+            write(self._scratch.values, select_outputs(aggregate_metrics(facts.records), len(self._floats)))
+            self._updates += 1
+            if self._updates <= FIRST_TRIALS or facts.step % TRIAL_PERIOD == 0 or facts.is_last:
+                self.make_trials()
+            if self._follows_loss:
+                self._try_each_worker(gradients, facts.records)
+        self.means = self._run_checked(gradients)
+        if not np.isfinite(self.means).all():  # the rank would take them for a damaged state
+            write(self._update.outputs, np.nan_to_num(np.insert(self.means, 0, 0), posinf=0, neginf=0))
+
+    def make_trials(self) -> None:
+        """See Supervisor.make_trials."""
+        if not self._updates:  # this rank has joined a job that had stopped
+            return
+        rules = self._rules
+        has_samples = bool(rules.columns[0]) or any(like.size > 1 for like in rules.likes)
+        before = self._hash_python_state()
+        trials = self._begin_trials()
+        expected = trials.record(self._fill_gradients(SMALL))
+        small = self._read_communicated()
+        if changed := [path for path, value in self._hash_python_state().items() if before.get(path) != value]:
+            self._refuse(Reason.of("elastic_cell_state", name=changed[0].removeprefix(".").replace(".__class__", "")))
+        if has_samples:
+            self._try_other_samples(trials, expected)
+        if rules.communicates:
+            self._try_other_gradients(trials, small)
+        if rules.workers > 1 and not self._follows_loss:
+            losses = (np.full(len(rules.likes), loss, np.float32) for loss in EXTREME_LOSSES)
+            self._follows_loss = any(
+                self._differs(trials, expected, self._fill_gradients(SMALL), row) for row in losses
+            )
+            if self._follows_loss and self._updates > FIRST_TRIALS:  # the steps since the last trial are in doubt
+                self._refuse_loss()
+
+    def _try_other_samples(self, trials: "Trials", expected: Outcome) -> None:
+        """Neither the update nor the cell's outputs may depend on the columns, or on single elements of an output."""
+        self._set_samples(1)
+        try:
+            is_equal, means = trials.compare(self._fill_gradients(SMALL), expected)
+        finally:
+            self._set_samples(0)
+        if not (is_equal and np.allclose(means, expected.means, rtol=1e-3, atol=1e-2, equal_nan=True)):
+            self._refuse(Reason.of("elastic_cell_samples"))
+
+    def _try_other_gradients(self, trials: "Trials", small: float) -> None:
+        """The input of the collectives must be affine in the gradient, or averaging earlier would change it."""
+        sums = []
+        for element in (0.0, LARGE):
+            trials.record(self._fill_gradients(element))
+            sums.append(self._read_communicated())
+        if not is_affine(sums[0], small, sums[1]):
+            name = type(self._update.cell).__name__
+            raise ProgramError(Reason.of("elastic_clips_first", where=self._rules.where, name=name))
+
+    def _try_each_worker(self, gradients: Sequence[Tensor], records: StepRecords) -> None:
+        """Each worker's own loss must give the update that their mean gives."""
+
+        def copy_gradients() -> list[Tensor]:
+            return [make_tensor(view_tensor(each).copy()) for each in gradients]
+
+        trials = self._begin_trials()
+        expected = trials.record(copy_gradients())
+        for metrics in records.list_metrics():
+            if self._differs(trials, expected, copy_gradients(), select_outputs(metrics, len(self._floats))):
+                self._refuse_loss()
+
+    def _differs(self, trials: "Trials", expected: Outcome, gradients: Sequence[Tensor], values: Array) -> bool:
+        """Return whether the update is another one if the network's outputs have these means."""
+        means = read_tensor(self._scratch.values).copy()
+        write(self._scratch.values, values)
+        try:
+            return not trials.compare(gradients, expected)[0]
+        except ProgramError:  # the cell may reject such a loss, or take another branch
+            return True
+        finally:
+            write(self._scratch.values, means)
+
+    def _run_checked(self, gradients: Sequence[Tensor]) -> Array:
+        """Run the update, and return the means of the cell's outputs."""
+        scratch = self._scratch
+        agreement = self._rules.agreement
+        scratch.is_updating = True
+        try:
+            with muting_hooks(agreement.mutes_hooks):
+                wait_for(self._run(gradients))
+                counts, output_gradients, means = read_tensors(
+                    [scratch.counts, scratch.output_gradients, self._update.outputs]
+                )
+        except Exception as error:
+            self._refuse_failure(error)
+            raise
+        finally:
+            scratch.is_updating = False
+        if code := find_misuse(counts, output_gradients, self._floats, sums_all=agreement.sums_all):
+            self._refuse(Reason.of(code))
+        return means[1:].copy()
+
+    def _refuse_failure(self, error: Exception) -> None:
+        """Refuse the cell if it has caused an error of the update. At startup, that includes the compiler's errors."""
+        raise_if_fault(error)
+        reason = Reason.from_error(error)
+        if kind_of(reason).startswith("optimizer_hidden_state"):
+            name = get_argument(reason, "name").removeprefix("optimizer.cell.")
+            raise self._make_refusal(Reason.of("elastic_cell_state", name=name)) from None
+        if isinstance(error, CELL_ERRORS) or (isinstance(error, RuntimeError) and self.read_step is None):
+            raise self._make_refusal(Reason.of("elastic_cell_fails")) from error
+
+    def _begin_trials(self) -> "Trials":
+        state = self._list_state()
+        return Trials(self._run_checked, state, state.keys() - {f"optimizer/{self._update.outputs.name}"})
+
+    def _fill_gradients(self, element: float) -> list[Tensor]:
+        return [make_tensor(make_full(item.shape, element, np.float32)) for item in self._update.parameters]
+
+    def _read_communicated(self) -> float:
+        return float(read_tensor(self._scratch.communicated))
+
+    def _set_samples(self, index: int) -> None:
+        scratch = self._scratch
+        for target, source in zip(
+            (*scratch.columns, *scratch.originals), 2 * [*self._rules.columns[index]], strict=True
+        ):
+            view_tensor(target)[...] = view_tensor(source)
+        write(scratch.spread, np.array(index, np.float32))
+
+    def _hash_python_state(self) -> Mapping[str, Any]:
+        """A graph can set attributes too. In PyNative mode, the rank compares them around each update."""
+        if not is_graph_mode():
+            return {}
+        hasher = ValueHasher(set(map(id, self._update.cell.get_parameters())))
+        hasher.add(self._update.cell)
+        return hasher.variables
+
+    def _make_refusal(self, why: Reason) -> ProgramError:
+        if self.read_step is not None:
+            why = Reason.of("elastic_cell_step", step=self._step, why=why)
+        name = type(self._update.cell).__name__
+        return ProgramError(Reason.of("elastic_cell", where=self._rules.where, name=name, why=why))
+
+    def _refuse(self, why: Reason) -> None:
+        raise self._make_refusal(why)
+
+    def _refuse_loss(self) -> None:
+        name = type(self._update.cell).__name__
+        raise ProgramError(Reason.of("elastic_cell_loss", where=self._rules.where, name=name, step=self._step))
+
+
+class Trials:
+    """Updates that start from the present state, and are undone. `compared` names the tensors that count."""
+
+    def __init__(
+        self, run: Callable[[Sequence[Tensor]], Array], state: Mapping[str, Value], compared: set[str]
+    ) -> None:
+        self._run = run
+        self._saved = [(value, value.copy()) for value in state.values()]
+        self._compared = [value for name, value in state.items() if name in compared]
+
+    def record(self, gradients: Sequence[Tensor]) -> Outcome:
+        """Return what an update leaves."""
+        with self._undoing():
+            means = self._run(gradients)
+            return Outcome([*map(take_snapshot, self._compared)], means)
+
+    def compare(self, gradients: Sequence[Tensor], expected: Outcome) -> tuple[bool, Array]:
+        """Return whether an update leaves the expected state, and the means of its outputs."""
+        with self._undoing():
+            means = self._run(gradients)
+            return not any(map(has_changed, self._compared, expected.state)), means
+
+    @contextmanager
+    def _undoing(self) -> Iterator[None]:
+        try:
+            with redirect_stdout(io.StringIO()):  # the cell may print its loss
+                yield
+        finally:
+            for value, saved in self._saved:
+                value[...] = saved
