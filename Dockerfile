@@ -29,6 +29,7 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=cert 
 # The compiler takes 380 MB, so it is removed in the layer that installs it.
 COPY deploy/compiler.txt deploy/
 COPY workers/kernels workers/kernels
+COPY workers/overlay/csrc workers/overlay/csrc
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=cert \
     if [ -f /run/secrets/cert ]; then export PIP_CERT=/run/secrets/cert; fi \
  && python -m pip install --no-cache-dir --no-compile --require-hashes --target /tmp/compiler -r deploy/compiler.txt \

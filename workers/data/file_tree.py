@@ -3,8 +3,9 @@
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -31,8 +32,11 @@ def make_stamp(status: os.stat_result) -> Stamp:
     return Stamp(status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino)
 
 
-def scan_tree(root: Path, folder: str) -> dict[str, Stamp]:
-    """Return the files, folders and symbolic links below `folder`, by path relative to `root`, except bytecode."""
+def scan_tree(root: Path, folder: str, skipped: str = "") -> dict[str, Stamp]:
+    """Return the files, folders and symbolic links below `folder`, by path relative to `root`, except bytecode.
+
+    `skipped` is the relative path of a folder to leave out.
+    """
     found: dict[str, Stamp] = {}
     pending = [folder]
     while pending:
@@ -42,11 +46,19 @@ def scan_tree(root: Path, folder: str) -> dict[str, Stamp]:
                 with suppress(FileNotFoundError):
                     stamp = make_stamp(child.stat(follow_symlinks=False))
                     name = f"{parent}/{child.name}"
-                    if stat.S_ISDIR(stamp.mode) and child.name != "__pycache__":
+                    if stat.S_ISDIR(stamp.mode) and child.name != "__pycache__" and name != skipped:
                         found[name] = stamp
                         pending.append(name)
                     elif stat.S_ISREG(stamp.mode) or stat.S_ISLNK(stamp.mode):
                         found[name] = stamp
+    return found
+
+
+def scan_folders(root: Path, folders: Sequence[str]) -> dict[str, Stamp]:
+    """Scan folders of `root`, of which each after the first is a link to the previous one's parent."""
+    found = scan_tree(root, folders[0])
+    for inner, outer in pairwise(folders):
+        found |= scan_tree(root, outer, f"{outer}/{(root / inner).resolve().name}")
     return found
 
 
@@ -59,7 +71,8 @@ def describe_path(root: Path, name: str, stamp: Stamp, digest: str = "") -> Work
     target = (root / name).readlink()
     # The workspace may have another path on the next node.
     is_internal = target.is_relative_to(root)
-    return WorkspaceEntry("link", target=os.path.relpath(target, (root / name).parent) if is_internal else str(target))
+    folder = (root / name).parent.resolve()
+    return WorkspaceEntry("link", target=os.path.relpath(target, folder) if is_internal else str(target))
 
 
 def read_chunks(file: IO[bytes], size: int) -> Iterator[bytes]:

@@ -10,7 +10,7 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
@@ -25,7 +25,16 @@ from workers.common.storage.workspace import FILES, RESUME, Index, StoredWorkspa
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
 from workers.data.descriptors import list_child_writers, list_own_writers
-from workers.data.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
+from workers.data.file_tree import (
+    Stamp,
+    create_path,
+    describe_path,
+    hash_chunks,
+    make_stamp,
+    read_chunks,
+    scan_folders,
+    scan_tree,
+)
 
 MAX_PASSES = 5
 """A file that never stops changing, such as a log, ends the staging after this many scans."""
@@ -55,9 +64,10 @@ class UploadState:
 
 
 class Mirror:
-    """One rank's handle on the node's copy in `root`."""
+    """One rank's handle on the node's copy in `root`. See `scan_folders` for `folders`."""
 
-    def __init__(self, stored: StoredWorkspace, root: Path, generation: int) -> None:
+    def __init__(self, stored: StoredWorkspace, root: Path, generation: int, folders: Sequence[str] = (FILES,)) -> None:
+        self._folders = folders
         self._stored = stored
         self._root = root.resolve()
         self._generation = generation
@@ -92,7 +102,7 @@ class Mirror:
         with self._lock():
             base = self._stored.start_generation(self._generation)
             self.resume.mkdir(exist_ok=True)
-            files = {self._root / name: entry for name, entry in base.items() if entry.kind == "file"}
+            files = {self._locate(name): entry for name, entry in base.items() if entry.kind == "file"}
             opened = files.keys() & {each.path for each in (*list_own_writers(), *list_child_writers())}
             self.rewritten |= {path for path in opened if _hash_file(path) != files[path].digest}
             self._download(base, opened)
@@ -157,7 +167,7 @@ class Mirror:
                 yield chunk
 
         def write(name: str) -> None:
-            path = self._root / name
+            path = self._locate(name)
             (_rewrite_file if path in opened else create_path)(path, index[name], read(name))
 
         sizes = {name: entry.size for name, entry in index.items() if entry.kind == "file"}
@@ -243,9 +253,14 @@ class Mirror:
         state.blobs = {digest: key for digest, key in state.blobs.items() if key not in unused}
         self._stored.delete_unused(self._generation, sorted(unused, reverse=True))  # the index before its blobs
 
+    def _locate(self, name: str) -> Path:
+        """Return a stored file's path as /proc names it."""
+        top, _, rest = name.partition("/")
+        return (self._root / top).resolve() / rest
+
     def _scan(self) -> dict[str, Stamp]:
         # The journals in RESUME come last, so that they cover every file found.
-        return scan_tree(self._root, FILES) | scan_tree(self._root, RESUME)
+        return scan_folders(self._root, self._folders) | scan_tree(self._root, RESUME)
 
     @cached_property
     def _restored(self) -> dict[str, Stamp]:

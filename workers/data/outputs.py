@@ -13,7 +13,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import files_folder, folder, workspace_folder
-from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Index, StoredWorkspace, WorkspaceEntry
+from workers.common.storage.workspace import CONFLICTS, FILES, PARENTS, RESUME, Index, StoredWorkspace, WorkspaceEntry
 from workers.common.storage.workspace_versions import read_trusted_index
 from workers.data.cache import locked
 from workers.data.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
@@ -74,7 +74,7 @@ def _list_stored(stored: StoredWorkspace) -> Iterator[OutputFile]:
         if {"", ".."} & {*name.split("/")}:  # it would leave the folder into which the export is unpacked
             raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
         if file.kind == "file" and top != RESUME:
-            exported_name = rest if top == FILES else f".{CONFLICTS}/{rest}"
+            exported_name = rest if top == FILES else name if top in PARENTS else f".{CONFLICTS}/{rest}"
             yield exported_name, file, stored.read_file(name, file)
 
 

@@ -27,7 +27,7 @@ from workers.common.storage.gateway import (
     shorten_address,
 )
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
-from workers.common.storage.lineage import folder, retired_key, skip_unknown_numbers
+from workers.common.storage.lineage import first_run_folder, folder, retired_key, skip_unknown_numbers
 from workers.common.storage.lineage import key as entry_key
 from workers.common.storage.replays import report_key
 from workers.common.storage.rollouts import rewards_folder
@@ -43,7 +43,7 @@ NAME = re.compile(r"([^./\0][^/\0]{0,199}(/|\Z)){1,10}")
 RESERVED = re.compile(r"(fingerprints|replays|replay\.msgpack|lineage|result\.json)(/|\Z)")
 CHECKED = re.compile(r"jobs/[^/]+/(lineage/([0-9]{8})|result)\.json")
 """Of the reserved keys, a job can only add these, with valid content."""
-STREAMED = re.compile(r"jobs/[^/]+/(saves|frozen|base|resume|calls|conformance/evidence|workspace/blobs)/")
+STREAMED = re.compile(r"jobs/[^/]+/(saves|frozen|base|resume|calls|conformance/evidence|workspace/(blobs|first-run))/")
 """Only these objects may exceed MAX_PARSED_BYTES."""
 LARGE_UPLOAD_BYTES = 128 << 30
 """Larger uploads need larger buffers, so they run one at a time."""
@@ -59,6 +59,8 @@ def is_allowed(work: Work, method: str, key: str) -> bool:
     recorded = (f"{locate(work.replay_of)}/" for locate in (fingerprints_folder, rewards_folder) if work.replay_of)
     if key.startswith(tuple(recorded)):
         return method in ("read", "list") and bool(NAME.fullmatch(key))
+    if work.replay_of and f"{key}/".startswith(f"{first_run_folder(work.replay_of)}/"):
+        return method in READS | {"list"} and bool(NAME.fullmatch(key))
     name = key.removeprefix(f"{folder(work.job)}/")
     is_in_job_folder = name != key
     if not is_in_job_folder or not NAME.fullmatch(name):

@@ -1,7 +1,8 @@
 """Cross-compilation of the kernels into one shared library per CPU target, with the Clang of the `ziglang` package.
 
 `python -P workers/kernels/build.py [TARGET...]` builds the libraries that are missing or out of date. The Makefile, the
-wheel's build hook and the Dockerfile run it before Muster is installed, so it imports only the standard library.
+wheel's build hook and the Dockerfile run it before Muster is installed, so it imports only the standard library. It
+also builds the file overlay's library.
 """
 
 import argparse
@@ -41,11 +42,23 @@ TARGETS = {
     "aarch64": ("-target", "aarch64-linux-gnu", "-mcpu=generic"),
 }
 """Each target's options, fastest first within an architecture."""
+OVERLAY_SOURCE_FOLDER = Path(__file__).parents[1] / "overlay" / "csrc"
+OVERLAY_FLAGS = ("-O2", "-Wall", "-Werror", "-fPIC", "-fvisibility=hidden", "-g0", "-shared", "-ldl")
+OVERLAY_TARGETS = {f"overlay-{name}": ("-target", f"{name}-linux-gnu.2.17") for name in ("x86_64", "aarch64")}
+"""The library of workers/overlay. It links against the oldest glibc that has both architectures."""
+ALL_TARGETS = (*TARGETS, *OVERLAY_TARGETS)
 
 
-def list_sources() -> list[Path]:
-    """Return the C files to compile."""
-    return sorted(SOURCE_FOLDER.glob("*.c"))
+def list_sources(folder: Path | None = None) -> list[Path]:
+    """Return the C files to compile, by default those of the kernels."""
+    return sorted((folder or SOURCE_FOLDER).glob("*.c"))
+
+
+def _describe_target(target: str) -> tuple[Path, tuple[tuple[str, ...], ...]]:
+    """Return a target's source folder, and its groups of options."""
+    if target in OVERLAY_TARGETS:
+        return OVERLAY_SOURCE_FOLDER, (OVERLAY_FLAGS, OVERLAY_TARGETS[target])
+    return SOURCE_FOLDER, (FLAGS, LINK_FLAGS, TARGETS[target])
 
 
 def locate_library(target: str) -> Path:
@@ -55,8 +68,9 @@ def locate_library(target: str) -> Path:
 
 def compute_digest(target: str) -> str:
     """Return the SHA-256 of the sources, the headers and the target's options."""
-    files = [(path.name, path.read_bytes()) for path in sorted(SOURCE_FOLDER.glob("*.[ch]"))]
-    return hashlib.sha256(repr((FLAGS, LINK_FLAGS, TARGETS[target], files)).encode()).hexdigest()
+    folder, options = _describe_target(target)
+    files = [(path.name, path.read_bytes()) for path in sorted(folder.glob("*.[ch]"))]
+    return hashlib.sha256(repr((*options, files)).encode()).hexdigest()
 
 
 def is_current(target: str) -> bool:
@@ -73,14 +87,15 @@ def compile_library(target: str) -> None:
         stamp = Path(scratch, "source_digest.c")
         stamp.write_text(f'__attribute__((visibility("default"))) const char digest[] = "{compute_digest(target)}";\n')
         output = Path(scratch, path.name)
-        compiler = [sys.executable, "-m", "ziglang", "cc", *FLAGS, *LINK_FLAGS, *TARGETS[target]]
+        folder, options = _describe_target(target)
+        compiler = [sys.executable, "-m", "ziglang", "cc", *(option for group in options for option in group)]
         # Zig's default cache is in the home folder, which may be read-only.
         caches = dict.fromkeys(("ZIG_GLOBAL_CACHE_DIR", "ZIG_LOCAL_CACHE_DIR"), str(Path(scratch, "cache").resolve()))
-        subprocess.run([*compiler, *list_sources(), stamp, "-o", output], env=os.environ | caches, check=True)
+        subprocess.run([*compiler, *list_sources(folder), stamp, "-o", output], env=os.environ | caches, check=True)
         output.replace(path)
 
 
-def build_libraries(targets: Sequence[str] = tuple(TARGETS)) -> None:
+def build_libraries(targets: Sequence[str] = ALL_TARGETS) -> None:
     """Compile the libraries that are missing or out of date, in parallel."""
     stale = [target for target in targets if not is_current(target)]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -90,12 +105,12 @@ def build_libraries(targets: Sequence[str] = tuple(TARGETS)) -> None:
 def main() -> int:
     """Build or check the targets on the command line."""
     parser = argparse.ArgumentParser(description="Build the CPU kernels.")
-    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"any of {', '.join(TARGETS)}; by default all")
+    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"any of {', '.join(ALL_TARGETS)}; by default all")
     parser.add_argument("--check", action="store_true", help="build nothing, and exit with 1 if a library needs it")
     arguments = parser.parse_args()
-    targets = arguments.targets or list(TARGETS)
-    if unknown := [target for target in targets if target not in TARGETS]:
-        parser.error(f"unknown target {unknown[0]}; choose from {', '.join(TARGETS)}")
+    targets = arguments.targets or list(ALL_TARGETS)
+    if unknown := [target for target in targets if target not in ALL_TARGETS]:
+        parser.error(f"unknown target {unknown[0]}; choose from {', '.join(ALL_TARGETS)}")
     if all(map(is_current, targets)):
         return 0
     if arguments.check:

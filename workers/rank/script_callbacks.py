@@ -76,6 +76,7 @@ class Leader:
     def __init__(self, script: AdoptedScript) -> None:
         self._script = script
         self._loop = script.callbacks
+        self._outside = script.workspace.outside
         self.generation = -1
         """The generation in which this rank last became the leader."""
 
@@ -86,11 +87,15 @@ class Leader:
         if (source := self._retry(partial(find_source, self._files.stored, generation))) is None:
             return False
         if self.generation < 0:
-            self._begin()
+            with self._outside.isolating():
+                self._begin()
         self._flush()
         summaries.close_summaries()
+        self._retry(partial(self._outside.publish, has_run=self._rank_state.state.step > 0))
         self._retry(partial(self._files.take_over, source, generation.plan.generation, generation.group.rank))
         self.generation = generation.plan.generation
+        for note in self._outside.take_notes():
+            self._note(note)
         self._progress = self._load_progress(source)
         self._stored_at = self._progress.step, time.monotonic()
         self._is_stored = False
@@ -115,8 +120,8 @@ class Leader:
         if self._rank_state.state.step:
             self._script.training.accept_initialized()
         self._loop.wrap_network()
-        self._objects = CallbackObjects(self._loop, self._script.training, self._script.workspace.folder)
-        self._open_files = OpenFiles(self._script.workspace.folder.parent, self._objects.objects.values())
+        self._objects = CallbackObjects(self._loop, self._script.training, self._script.workspace)
+        self._open_files = OpenFiles(self._script.workspace.top, self._objects.objects.values(), self._outside.written)
 
     def _flush(self) -> None:
         """Complete the writes to files."""
@@ -148,7 +153,7 @@ class Leader:
             training_loop.withdraw_stop(self._loop.context)
         if source.note is not None:
             self._note(source.note)
-        broken = self._open_files.resume(self._files.mirror.rewritten, progress.positions)
+        broken = self._open_files.resume(self._files.mirror.rewritten | self._outside.replaced, progress.positions)
         if broken and progress.final is None:
             self._note(Reason.of("elastic_files_not_continued", step=step, names=abridge(broken)))
         if progress.unrestorable:
@@ -224,6 +229,7 @@ class Leader:
             progress.snapshot, progress.unrestorable = self._objects.take_snapshot()
             progress.positions = self._open_files.read_positions()
         mirror = self._files.mirror
+        self._retry(partial(self._outside.record_state, mirror.resume))
         self._retry(lambda: (mirror.resume / PROGRESS_FILE).write_bytes(msgspec.msgpack.encode(progress)))
         self._retry(mirror.upload)
         self._stored_at = progress.step, time.monotonic()

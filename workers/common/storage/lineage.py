@@ -161,6 +161,11 @@ def workspace_folder(job: str) -> str:
     return f"{folder(job)}/workspace"
 
 
+def first_run_folder(job: str) -> str:
+    """Return the key prefix of what a script's first run saw outside its workspace (workers/overlay/first_run.py)."""
+    return f"{workspace_folder(job)}/first-run"
+
+
 def conformance_folder(job: str) -> str:
     """Return the key prefix of the conformance check's recordings and verdicts."""
     return f"{folder(job)}/conformance"
@@ -474,6 +479,8 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     # removes them after the shards. So if all shards can be copied, no input is missing.
     manifest, files = relocate(start, job)
     copy_inputs(storage, start.manifest["job"], job)
+    first_run = storage.list(first_run_folder(start.manifest["job"]))
+    copy_files(storage, {f"{first_run_folder(job)}/{name.rpartition('/')[2]}": name for name in first_run})
     _copy_checkpoint(storage, start, job, files)
     # The early stopping state and the evaluations belong to the other job.
     pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, COMPLETIONS)])

@@ -20,6 +20,8 @@ from workers.common.storage.lineage import checkpoint_folders, workspace_folder
 
 FILES = "files"
 """The top-level folder of the working directory."""
+PARENTS = ".parent", *(f".parent-{level}" for level in range(2, 7))
+"""The top-level folders of an elastic script's files in `..`, in `../..`, and so on. An export has these names."""
 RESUME = "resume"
 """The top-level folder of retained file versions."""
 CONFLICTS = "conflicts"

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -69,7 +70,7 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
         avoid_reference_convolution()
     cell.init_parameters_data()
     splitter = CellSplitter(thread, cell, work.shards, call.where)
-    ask_last = partial(last_worker.summarize, thread.folder)
+    ask_last = partial(last_worker.summarize, workspace.root)
     data = divide_data(call.arguments["train_dataset"], work.shards, call.where, ask_last)
     epoch_steps = call.sink_size or data.batch_count
     work = _apply_call(work, data, epoch_steps * (call.arguments["epoch"] - call.arguments["initial_epoch"]))
@@ -80,14 +81,22 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
     history = Parameter(np.zeros((HISTORY_STEPS, len(split.followed)), np.float32), HISTORY, requires_grad=False)
     program = replace(split.program, dataset=data.dataset, extra_state=[*split.program.extra_state, history])
     callbacks = CallbackLoop(call, thread, world, splitter.network, data, read_batch, work.seed)
-    adopt(program, [*_list_notes(work, world, splitter), *data.notes, *callbacks.list_notes(split.outputs)])
+    adopt(
+        program,
+        [
+            *_list_notes(work, world, splitter),
+            *data.notes,
+            *workspace.outside.take_notes(),
+            *callbacks.list_notes(split.outputs),
+        ],
+    )
     return AdoptedScript(work, thread, workspace, callbacks, split, training)
 
 
 def _run_to_training(
-    work: Work, *, is_reference: bool, worker: int = 0
+    work: Work, *, is_reference: bool, worker: int = 0, original: Path | None = None
 ) -> tuple[Workspace, ScriptThread, World, TrainCall]:
-    workspace = Workspace(work.code)
+    workspace = Workspace(work.code, original)
     thread = ScriptThread(work.elastic_script, workspace.folder)
     world = World(work.shards, thread.name_caller, worker)
     guard_target(work.device, is_on_cpu=is_reference)
@@ -96,7 +105,8 @@ def _run_to_training(
     running.set_up_environment(thread.folder, has_path="PATH" in work.environment)
     os.environ["PYTHONPATH"] = os.pathsep.join([python_path, os.environ["PYTHONPATH"]])  # child processes need Muster
     set_graph_mode(False)  # MindSpore's default
-    call = thread.start()
+    with workspace.starting(work, is_permanent=is_reference or bool(work.replay)):
+        call = thread.start()
     if call is None:
         raise ProgramError(Reason.of("elastic_no_call", script=running.entry_name(work.elastic_script)))
     world.begin_training()

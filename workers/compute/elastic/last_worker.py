@@ -9,10 +9,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
-
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.protocol import Work
 from workers.compute.device.runtime import choose_device
 from workers.compute.elastic.interception import TrainCall
@@ -37,9 +35,21 @@ class LastWorker:
         self._began = time.monotonic()
 
     def summarize(self, workspace: Path) -> WorkerSummary:
-        """Run the script in a copy of worker 0's folder, since it may wait for files that worker 0 writes."""
-        request = pickle.dumps((self._run, msgspec.structs.replace(self._work, code=str(workspace))))
+        """Run the script with a copy of worker 0's files, since it may wait for them. `workspace` is their root.
+
+        A script that knows nothing of workers may instead fail on them, as `os.mkdir` does. It then runs without them.
+        """
         timeout = max(MIN_TIMEOUT_SECONDS, TIMEOUT_STARTS * (time.monotonic() - self._began))
+        found = self._start(workspace, timeout)
+        if isinstance(found, WorkerSummary):
+            return found
+        if kind_of(found) != "elastic_last_timeout" and isinstance(again := self._start(None, timeout), WorkerSummary):
+            return again
+        raise ProgramError(Reason.of("elastic_last_worker", worker=self._work.shards - 1, why=found))
+
+    def _start(self, original: Path | None, timeout: float) -> WorkerSummary | str:
+        """Return the summary, or why there is none."""
+        request = pickle.dumps((self._run, self._work, original))
         with tempfile.TemporaryDirectory(prefix="last-", dir=self._folder, ignore_cleanup_errors=True) as folder:
             answer = Path(folder, "answer")
             with Path(folder, "log").open("wb") as log:
@@ -49,20 +59,17 @@ class LastWorker:
                     why = Reason.of("elastic_last_exit", status=status.returncode)
                 except subprocess.TimeoutExpired:
                     why = Reason.of("elastic_last_timeout", seconds=round(timeout))
-            found = pickle.loads(answer.read_bytes()) if answer.exists() else why
-        if isinstance(found, WorkerSummary):
-            return found
-        raise ProgramError(Reason.of("elastic_last_worker", worker=self._work.shards - 1, why=found))
+            return pickle.loads(answer.read_bytes()) if answer.exists() else why
 
 
 def _answer_request() -> None:
     answer = Path("answer").absolute()
-    run, work = pickle.load(sys.stdin.buffer)
+    run, work, original = pickle.load(sys.stdin.buffer)
     choose_device(1)
     prepare_adoption(work)
     found: WorkerSummary | str
     try:
-        *_, call = run(work, is_reference=True, worker=work.shards - 1)
+        *_, call = run(work, is_reference=True, worker=work.shards - 1, original=original)
         found = summarize_worker(call.arguments["train_dataset"], work.shards - 1)
     except ProgramError as error:
         found = str(error)

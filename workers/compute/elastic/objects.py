@@ -15,6 +15,7 @@ from workers.compute.device.restoring import locate_tensor
 from workers.compute.elastic.callbacks import CallbackLoop
 from workers.compute.elastic.open_files import reduce_stream
 from workers.compute.elastic.training_objects import TrainingObjects, describe_bounded
+from workers.compute.elastic.workspace import Workspace
 from workers.compute.internals.summaries import COLLECTOR_STATE
 from workers.compute.script.objects import is_marked_in_place, reduce
 from workers.snapshot.graph import ObjectGraph, Tracked
@@ -22,10 +23,10 @@ from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, attributes
 
 
 class CallbackObjects(ObjectGraph):
-    """What the callbacks can reach after `on_train_begin`. Paths in `folder` move with the working directory."""
+    """What the callbacks can reach after `on_train_begin`. Paths in the workspace move with it."""
 
-    def __init__(self, loop: CallbackLoop, training: TrainingObjects, folder: Path) -> None:
-        self._folder = str(folder)
+    def __init__(self, loop: CallbackLoop, training: TrainingObjects, workspace: Workspace) -> None:
+        self._folders = str(workspace.folder), str(workspace.top)
         objects = training.graph.objects.values()
         self._excluded = {id(item) for item in objects if isinstance(item, nn.Cell | Tensor | ds.Dataset)}
         self._parameters = [item for item in objects if isinstance(item, Parameter)]
@@ -64,14 +65,15 @@ class CallbackObjects(ObjectGraph):
 
     def _refer(self, item: Any) -> Any:
         key = super()._refer(item)
-        if key is None and isinstance(item, str | Path) and self._folder in str(item):
-            return {"parts": str(item).split(self._folder), "is_path": isinstance(item, Path)}
+        if key is None and isinstance(item, str | Path) and self._folders[-1] in str(item):
+            level = 0 if self._folders[0] in str(item) else 1
+            return {"parts": str(item).split(self._folders[level]), "is_path": isinstance(item, Path), "level": level}
         return key
 
     def _resolve(self, key: Any) -> Any:
         if not isinstance(key, dict):
             return super()._resolve(key)
-        text = self._folder.join(key["parts"])
+        text = self._folders[key.get("level", 0)].join(key["parts"])
         return Path(text) if key["is_path"] else text
 
 

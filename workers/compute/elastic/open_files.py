@@ -30,9 +30,10 @@ GZIP_WINDOW = 16 + zlib.MAX_WBITS
 
 
 class OpenFiles:
-    """The open files in `root`, and the streams of `objects` that write to them."""
+    """The open files in `root` and `outside`, and the streams of `objects` that write to them."""
 
-    def __init__(self, root: Path, objects: Collection[Any]) -> None:
+    def __init__(self, root: Path, objects: Collection[Any], outside: Collection[Path] = ()) -> None:
+        self._outside = outside
         self._root = root.resolve()
         self._objects = objects
         self._opened: set[weakref.ref[Any]] | None = None
@@ -56,7 +57,9 @@ class OpenFiles:
 
     def read_positions(self) -> dict[str, int]:
         """Return the offset of each open file, for `resume`."""
-        own = (each for each in list_own_writers() if each.path.is_relative_to(self._root))
+        own = (
+            each for each in list_own_writers() if each.path.is_relative_to(self._root) or each.path in self._outside
+        )
         return {self._name(each.path): each.position for each in own}
 
     def resume(self, rewritten: Collection[Path], positions: Mapping[str, int]) -> list[str]:
@@ -77,7 +80,8 @@ class OpenFiles:
         return sorted(path.name for path in broken.intersection(rewritten))
 
     def _name(self, path: Path) -> str:
-        return ascii(os.path.relpath(path, self._root))  # MessagePack cannot hold a name that is not UTF-8
+        name = os.path.relpath(path, self._root) if path.is_relative_to(self._root) else str(path)
+        return ascii(name)  # MessagePack cannot hold a name that is not UTF-8
 
 
 def _list_unknown_writers(streams: Iterable[Any]) -> Iterable[Path]:

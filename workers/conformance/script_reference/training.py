@@ -406,6 +406,7 @@ def _prepare_process(request: ReferenceRequest, *, is_on_cpu: bool) -> Path:
     seed_everything(work.seed)
     sys.path.insert(0, "")  # the script's folder replaces the first entry, which `python -P` has not added
     running.set_up_environment(workspace.folder, has_path="PATH" in work.environment)
+    workspace.create_view(work).enter()
     return workspace.folder
 
 

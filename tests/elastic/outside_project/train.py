@@ -1,0 +1,62 @@
+"""A script that keeps its files outside its folder, and resumes from there. Its argument is an absolute folder."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import mindspore as ms
+import numpy as np
+from mindspore import dataset as ds
+from mindspore import nn, train
+from mindspore.mindrecord import FileWriter
+
+HOME = Path(sys.argv[1])
+OUT = HOME / "out"
+LAST = HOME / "last.ckpt"
+
+
+def prepare_records(path):
+    writer = FileWriter(path)
+    writer.add_schema({name: {"type": "float32", "shape": [2]} for name in "xy"})
+    rows = np.random.default_rng(0).standard_normal((16, 2), np.float32)
+    writer.write_raw_data([{"x": row, "y": row[::-1].copy()} for row in rows])
+    writer.commit()
+
+
+class Reporting(train.Callback):
+    def on_train_begin(self, context):
+        (OUT / "steps.csv").write_text("step\n")
+        self.notes = Path("../../notes.txt").resolve()
+
+    def on_train_step_end(self, context):
+        step = context.original_args().cur_step_num
+        print("step", step, file=log, flush=True)
+        for path in (OUT / "steps.csv", HOME / "all_jobs.txt", self.notes):
+            with path.open("a") as file:
+                print(step, file=file)
+        if step == 14 and (HOME / "crash").exists():
+            (HOME / "crash").unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_train_epoch_end(self, context):
+        ms.save_checkpoint(network, str(LAST), append_dict={"epoch": context.original_args().cur_epoch_num})
+
+
+if os.environ.get("RANK_ID", "0") == "0":
+    prepare_records(str(HOME / "data.mindrecord"))
+    Path("linked/earlier.txt").unlink()
+os.system(f"rm -rf {OUT}")
+OUT.mkdir()
+log = (OUT / "train.log").open("w")
+print("started with", sorted(os.listdir(HOME / "runs")), file=log)
+(HOME / "runs" / str(len(os.listdir(HOME / "runs")))).mkdir()
+network = nn.Dense(2, 2, "ones", "zeros")
+state = ms.load_checkpoint(str(LAST))
+first_epoch = int(state.pop("epoch"))
+ms.load_param_into_net(network, state)
+data = ds.MindDataset(str(HOME / "data.mindrecord"), ["x", "y"], shuffle=False).batch(4)
+model = train.Model(network, nn.MSELoss(), nn.SGD(network.trainable_params(), 0.05))
+savers = [train.ModelCheckpoint("own", str(folder), train.CheckpointConfig(4, 0, 3)) for folder in (OUT, "../saved")]
+model.train(5, data, callbacks=[*savers, Reporting()], initial_epoch=first_epoch)
+print("done", file=log)

@@ -1,0 +1,97 @@
+"""The files outside an elastic script's folder end as after the plain run, however often its start runs."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import mindspore as ms
+import numpy as np
+import pytest
+
+from tests.elastic.runs import read_files, train_elastic
+from tests.eventually import eventually
+from tests.fork_servers import SERVERS
+from tests.messages import pattern
+from workers.common.messages.reason import Reason, kind_of
+from workers.local import LocalFailed, LocalRun
+
+pytestmark = pytest.mark.mindspore
+PROJECT = Path(__file__).with_name("outside_project")
+
+
+def create_folders(root):
+    """Return the code folder, and an absolute folder with the files of an earlier run."""
+    home = root / "home"
+    for name in ("out/old.txt", "runs/0/log", "linked/earlier.txt", "all_jobs.txt"):
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).write_text("earlier\n")
+    ms.save_checkpoint(ms.nn.Dense(2, 2, 0.5, 0.25), str(home / "last.ckpt"), append_dict={"epoch": 1})
+    code = shutil.copytree(PROJECT, root / "a/b/code")
+    (code / "linked").symlink_to(home / "linked")
+    return code, home
+
+
+def list_files(folder):
+    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.suffix != ".meta")
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    root = tmp_path_factory.mktemp("plain")
+    code, home = create_folders(root)
+    subprocess.run([sys.executable, "-B", "train.py", home], cwd=code, env=os.environ | {"GLOG_v": "3"}, check=True)
+    return root
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("successor", ["initial", "restarted"])
+def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, successor):
+    code, home = create_folders(tmp_path)
+    (home / "crash").touch()
+    workers = 2 if successor == "initial" else 1
+    job = {"script": ["train.py", str(home)], "elastic": True, "shards": workers, "checkpoint": {"every_steps": 6}}
+    run = LocalRun(job, code, workers, tmp_path, SERVERS)
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        eventually(lambda: run.ranks[0].exit or run.ranks[0].report.failure, 120)
+        assert run.ranks[0].report.failure is None
+        if successor != "initial":
+            run.add()
+        run.wait_all(("parked", "ready"), hosts=[1])
+        assert run.ranks[1].report.probe == run.ranks[0].report.probe
+        run.send_plan(2, [1], restores=successor != "initial")
+        run.wait_all(("finished",), 2, [1])
+    finally:
+        run.end()
+
+    assert list_files(home) == list_files(plain / "home")
+    for name in ("out/train.log", "out/steps.csv"):
+        assert (home / name).read_text() == (plain / "home" / name).read_text()
+    for name in ("last.ckpt", "out/own-3_4.ckpt"):
+        found, expected = (ms.load_checkpoint(str(each / name))["weight"].asnumpy() for each in (home, plain / "home"))
+        np.testing.assert_allclose(found, expected, rtol=1e-5)
+    notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[1].records}
+    assert str(home / "all_jobs.txt") in notes["elastic_outside_repeated"]
+    assert (home / "all_jobs.txt").read_text().split().count("14") == 2
+    files = read_files(tmp_path)
+    assert files[".parent-2/notes.txt"] == (plain / "a/notes.txt").read_bytes()
+    saved = [name for name in sorted(files) if name.endswith(".ckpt")]
+    assert saved == [f".parent/saved/{name}" for name in list_files(plain / "a/b/saved")]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("code", ["elastic_parent_input", "elastic_static_program"])
+def test_a_start_that_cannot_work_is_explained(tmp_path, code):
+    project = tmp_path / "code"
+    project.mkdir()
+    static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
+    lines = {
+        "elastic_parent_input": "import mindspore.dataset as ds; ds.ImageFolderDataset('../data')",
+        "elastic_static_program": f"import os; os.system('{static} --version')",
+    }
+    (project / "train.py").write_text(lines[code])
+    with pytest.raises(LocalFailed, match=pattern(code)):
+        train_elastic(tmp_path, project=project)

@@ -1,0 +1,205 @@
+"""The private view of the files, against the same operations on real files."""
+
+import os
+import random
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+PRELUDE = """
+import ctypes, os, shutil, subprocess, sys
+from pathlib import Path
+from workers.overlay.handles import Handles
+from workers.overlay.publishing import publish_changes
+from workers.overlay.view import Overlay
+from tests.unit.workers.test_overlay import describe_tree
+OUT = Path(sys.argv[1])
+view = Overlay(Path("view"), [Path.cwd()])
+"""
+NAMES = "a", "b", "a/x", "a/y", "a/sub", "a/sub/z", "b/x", "link", "link/x", "a/../b", "new", "new/x", "file"
+PYTHON_OPERATIONS = (
+    "open({0!r}, 'w').write('w{2}')",
+    "open({0!r}, 'a').write('a{2}')",
+    "open({0!r}, 'r+').write('{2}')",
+    "open({0!r}, 'x').write('x{2}')",
+    "open({0!r}).read()",
+    "os.mkdir({0!r})",
+    "os.makedirs({0!r}, exist_ok=True)",
+    "os.remove({0!r})",
+    "os.rmdir({0!r})",
+    "shutil.rmtree({0!r})",
+    "os.rename({0!r}, {1!r})",
+    "shutil.copy2({0!r}, {1!r})",
+    "os.symlink('a', {0!r})",
+    "os.truncate({0!r}, 1)",
+    "os.path.isfile({0!r}) and os.chmod({0!r}, 0o640)",
+    "sorted((each.name, each.is_dir()) for each in os.scandir({0!r}))",
+    "os.path.relpath(os.path.realpath({0!r}))",
+)
+SHELL_OPERATIONS = (
+    "rm -rf {0}",
+    "rm -f {0}/*",
+    "mkdir -p {0}",
+    "mv {0} {1}",
+    "cp -a {0} {1}",
+    "echo {2} >> {0}",
+    "sed -i s/old/new/ {0}",
+    "cd {0} && touch here && ls",
+    "find {0} -name x -delete",
+    "tar c a | tar x -C {0}",
+)
+
+
+def describe_tree(root):
+    def describe(path):
+        if path.is_symlink():
+            return str(path.readlink())
+        return path.is_dir() or (path.read_text(), path.stat().st_mode)
+
+    paths = (Path(folder, name) for folder, folders, files in os.walk(root) for name in (*folders, *files))
+    return dict(sorted((str(path.relative_to(root)), describe(path)) for path in paths))
+
+
+def create_tree(root):
+    (root / "a/sub").mkdir(parents=True)
+    (root / "b").mkdir()
+    for name in ("a/x", "a/y", "a/sub/z", "file"):
+        (root / name).write_text(f"old {name}")
+    (root / "link").symlink_to("a")
+    return root
+
+
+def run_code(scratch, out, code):
+    scratch.mkdir(exist_ok=True)
+    (scratch / "run.py").write_text(PRELUDE + code)
+    command = [sys.executable, "-B", scratch / "run.py", out]
+    done = subprocess.run(
+        command, cwd=scratch, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()
+
+
+def draw_operations(seed):
+    draws = random.Random(seed)
+    for number in range(25):
+        arguments = *draws.sample(NAMES, 2), number
+        if draws.random() < 0.75:
+            yield draws.choice(PYTHON_OPERATIONS).format(*arguments)
+        else:
+            yield f"subprocess.getstatusoutput({draws.choice(SHELL_OPERATIONS).format(*arguments)!r})[0]"
+
+
+def compare_draws(tmp_path, seeds):
+    draws = {seed: list(draw_operations(seed)) for seed in seeds}
+    code = f"""
+for seed, operations in {draws!r}.items():
+    os.chdir(OUT / str(seed))
+    for operation in operations:
+        try:
+            print(seed, operation, eval(operation))
+        except OSError:
+            print(seed, operation, "fails")
+    print(seed, describe_tree(OUT / str(seed)))
+"""
+    for seed in seeds:
+        create_tree(tmp_path / "real" / str(seed))
+        create_tree(tmp_path / "viewed" / str(seed))
+    expected = run_code(tmp_path / "plain", tmp_path / "real", code)
+    leave = "view.leave(); assert describe_tree(OUT) == before; publish_changes(view)"
+    found = run_code(tmp_path / "run", tmp_path / "viewed", f"before = describe_tree(OUT); view.enter(){code}{leave}")
+    for line, expected_line in zip(found, expected, strict=True):
+        assert line == expected_line
+    assert describe_tree(tmp_path / "viewed") == describe_tree(tmp_path / "real")
+
+
+def test_random_operations_act_as_on_real_files_and_reach_them_only_when_published(tmp_path):
+    compare_draws(tmp_path, range(12))
+
+
+@pytest.mark.endurance
+def test_many_random_operations(tmp_path):
+    compare_draws(tmp_path, range(12, 162))
+
+
+def test_native_code_and_every_way_to_start_a_program_stay_in_the_view(tmp_path):
+    out = create_tree(tmp_path / "out")
+    before = describe_tree(out)
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run/escape").symlink_to(out / "a")
+    remove = f"import os; os.remove({str(out / 'file')!r})"
+    code = f"""
+view.enter()
+import multiprocessing, sqlite3, tempfile
+with sqlite3.connect(OUT / "b/index.db") as database:  # a library that is loaded in the view
+    database.execute("create table samples (id)")
+assert ctypes.CDLL(None).unlink(bytes(OUT / "a/x")) == 0
+assert os.system("rm escape/y") == 0
+subprocess.run(["rm", "-r", OUT / "a/sub"], env={{}}, check=True)
+assert os.waitpid(os.posix_spawnp("rm", ["rm", OUT / "link"], {{}}), 0)[1] == 0
+subprocess.run([sys.executable, "-c", {remove!r}], check=True)
+with multiprocessing.Manager() as manager:
+    manager.list([1])
+with tempfile.TemporaryDirectory() as folder:
+    import socket; socket.socket(socket.AF_UNIX).bind(folder + "/socket")
+print(sorted(str(path.relative_to(OUT)) for path in OUT.rglob("*")), file=open("/dev/stdout", "w"))
+"""
+    assert run_code(tmp_path / "run", out, code) == ["['a', 'b', 'b/index.db']"]
+    assert describe_tree(out) == before
+
+
+def test_a_program_that_would_bypass_the_view_does_not_start(tmp_path):
+    static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
+    code = f"""
+from workers.overlay.journal import Event
+assert os.system({f"{shlex.quote(str(static))} --version >/dev/null"!r}) == 0
+view.enter()
+import ctypes.util
+print(bool(ctypes.util.find_library("c")), os.system({f"{shlex.quote(str(static))} --version"!r}) != 0)
+print(*view.read_journal().list_paths(Event.BLOCKED))
+"""
+    assert run_code(tmp_path / "run", tmp_path, code) == ["True True", str(static)]
+
+
+def test_a_later_run_sees_what_the_first_saw_and_continues_in_the_real_files(tmp_path):
+    out = create_tree(tmp_path / "out")
+    start = f"""
+import mmap
+from workers.common.storage.folder import FolderStorage
+from workers.overlay.first_run import FirstRun
+first = FirstRun(FolderStorage(Path({str(tmp_path / "storage")!r})), "job")
+assert first.show(view.upper) == []
+view.enter()
+print(os.listdir(OUT / "b"), (OUT / "file").read_text(), (OUT / "a/y").stat().st_size)
+os.remove(OUT / "a/y")
+os.mkdir(OUT / "new")
+os.chdir(OUT / "new")
+log = open("log", "w", buffering=1)
+log.write("header\\n")
+tee = subprocess.Popen("cat > tee", shell=True, stdin=subprocess.PIPE)
+Path("array").write_text("--")
+array = mmap.mmap(os.open("array", os.O_RDWR), 2)
+while not os.path.exists("tee"): pass
+view.leave()
+first.record(view.read_journal(), [])
+first.record_publication(publish_changes(view, first.read_publication() or float("inf")))
+handles = Handles(view)
+first.keep_file(OUT / "file")
+(OUT / "file").write_text("trained")
+(OUT / "b/checkpoint").touch()
+(OUT / "a/y").write_text("new")
+log.write(NAME)
+array[ord(NAME) % 2] = ord(NAME)
+tee.communicate(NAME.encode())
+handles.follow_children()
+Path(NAME).touch()
+"""
+    seen = [run_code(tmp_path / name, out, f"NAME = {name!r}{start}") for name in "01"]
+    assert seen == [["[] old file 7"]] * 2
+    contents = {path.name: path.read_text() for path in (out / "new").iterdir()}
+    assert contents == {"log": "header\n01", "array": "01", "tee": "01", "0": "", "1": ""}

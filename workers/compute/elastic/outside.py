@@ -1,0 +1,191 @@
+"""The files outside an elastic script's workspace, such as an absolute output folder.
+
+Every run of the script's start has a private view of them (workers/overlay). The first leader applies its changes to
+the real files. A later leader adds only what is missing, and continues in the real files.
+"""
+
+import math
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.reason import Reason, abridge
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Work
+from workers.compute.elastic.outside_logs import OutsideLogs
+from workers.data.cache import find_cache_root
+from workers.data.descriptors import Descriptor, list_own_writers
+from workers.overlay.baseline import read_stamp
+from workers.overlay.first_run import FirstRun
+from workers.overlay.handles import Handles
+from workers.overlay.journal import CHANGES, WRITES, Event
+from workers.overlay.publishing import publish_changes
+from workers.overlay.view import Overlay
+from workers.snapshot.files import NUMBERED_CHECKPOINT
+
+PATH_EVENTS = {
+    "open": ((0, None),),
+    "os.rename": ((0, 2), (1, 3)),
+    "os.remove": ((0, 1),),
+    "os.truncate": ((0, None),),
+    "os.chmod": ((0, 2),),
+}
+"""The positions of each audit event's paths and their folder descriptors."""
+TEXT_SAMPLE_BYTES = 1024
+
+
+class OutsideFiles:
+    """One process's view, with its state in the new `folder`. `parent` is the folder of a view to start from."""
+
+    def __init__(self, work: Work, workspace: Path, folder: Path, parent: Path | None) -> None:
+        self._code = Path(work.code).resolve()
+        self._workspace = workspace
+        storage = open_job_storage(work.storage)
+        shared = [Path.cwd(), find_cache_root(), *([Path(work.storage)] if work.storage.startswith("/") else [])]
+        self.view = Overlay(folder, shared, parent)
+        self._first_run = FirstRun(storage, work.replay_of or work.job)
+        self._logs = OutsideLogs(storage, work.job)
+        self._notes: list[Reason] = []
+        self._handles: Handles | None = None
+        self._since: int | None = None
+        self._owned: set[Path] = set()
+        """The real files that this process has created or emptied."""
+        self.written: set[Path] = set()
+        """The real files that it has opened for writing."""
+        self._observer = os.getpid(), threading.local()
+
+    def enter(self) -> None:
+        """Show the files as the job's first start saw them, and keep all changes private."""
+        self.view.leave()
+        if lost := self._first_run.show(self.view.upper):
+            self._notes.append(Reason.of("elastic_outside_changed", names=abridge(list(map(str, lost)))))
+        self.view.enter()
+
+    @contextmanager
+    def isolating(self, *, is_permanent: bool = False) -> Iterator[None]:
+        """Enter the view for the script's code. Afterwards, the dataset may fill a real cache, as under msrun."""
+        self.enter()
+        try:
+            yield
+        except ProgramError as error:
+            self._refuse_blocked()
+            if self._first_run.load_baselines():
+                raise StorageError(Reason.of("elastic_outside_race", why=Reason.from_error(error))) from None
+            if self._notes:
+                raise ProgramError(Reason.all([Reason.from_error(error), *self._notes])) from None
+            raise
+        finally:
+            if not is_permanent:
+                self.view.write_through()
+        self._refuse_blocked()
+
+    def _refuse_blocked(self) -> None:
+        if programs := self.view.read_journal().list_paths(Event.BLOCKED):
+            raise ProgramError(Reason.of("elastic_static_program", program=str(programs[0]))) from None
+
+    def take_notes(self) -> list[Reason]:
+        """Return and forget the warnings."""
+        notes, self._notes = self._notes, []
+        return notes
+
+    @property
+    def replaced(self) -> set[Path]:
+        """The open files whose content another rank has written."""
+        return self._handles.replaced if self._handles else set()
+
+    def publish(self, *, has_run: bool) -> None:
+        """Continue in the real files. `has_run`: whether the job has stored files. Idempotent."""
+        self.view.leave()
+        self._logs.load()
+        if self._since is None:
+            self._publish_changes(has_run=has_run)
+        self._first_run.record_publication(self._since or 0)
+        self._add_open_logs()
+
+    def _publish_changes(self, *, has_run: bool) -> None:
+        journal = self.view.read_journal()
+        self._first_run.record(journal, [self._code])
+        for path in journal.list_paths(*CHANGES):
+            is_copy = read_stamp(self.view.upper.locate(path)) == read_stamp(path)  # as after opening with r+
+            if not is_copy:
+                self._first_run.keep_file(path)
+        since: float | None = self._first_run.read_publication()
+        if since is None:
+            since = 0 if has_run else math.inf  # a job of release 0.6.0 has made its changes directly
+        try:
+            self._since = publish_changes(self.view, since, self._relocate)
+            self._handles = Handles(self.view, self._relocate)
+        except OSError as error:
+            raise ProgramError(Reason.of("elastic_outside_unwritable", why=str(error))) from None
+        self._since = 0 if has_run else self._since
+        self._owned = set(journal.list_paths(Event.CREATED, Event.TRUNCATED))
+        self.written.update(journal.list_paths(*WRITES))
+        sys.addaudithook(self._observe_event)
+
+    def _relocate(self, path: Path) -> Path:
+        """The workspace links to uploaded data, which the node's jobs share. A changed copy replaces the link."""
+        return self._workspace / path.relative_to(self._code) if path.is_relative_to(self._code) else path
+
+    def rewind(self, folder: Path) -> None:
+        """Return the logs to the state that `record_state` wrote to a folder."""
+        self._notes += self._logs.rewind(folder)
+
+    def record_state(self, folder: Path) -> None:
+        """Write the sizes of the logs to a folder that is stored with the callbacks' state."""
+        if self._handles is not None:
+            self._handles.follow_children()
+        self._add_open_logs()
+        self._logs.record_sizes(folder)
+
+    def _add_open_logs(self) -> None:
+        for each in list_own_writers():
+            if each.path in self.written and _is_log(each):
+                self._logs.add_log(each.path, is_owned=each.path in self._owned)
+
+    def _observe_event(self, event: str, args: tuple[Any, ...]) -> None:
+        """An audit hook, which runs before the leader changes a file."""
+        if event not in PATH_EVENTS or (event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY):
+            return
+        pid, local = self._observer
+        if os.getpid() != pid or getattr(local, "is_busy", False):
+            return
+        local.is_busy = True
+        try:
+            for name, folder in PATH_EVENTS[event]:
+                with suppress(OSError, TypeError, ValueError):  # the script's own call reports a bad argument
+                    path = _resolve(args[name], -1 if folder is None else args[folder])
+                    self._prepare_change(path, args[2] if event == "open" else 0)
+        finally:
+            local.is_busy = False
+
+    def _prepare_change(self, path: Path, flags: int) -> None:
+        if any(map(path.is_relative_to, (*self.view.shared, "/proc", "/sys"))) or path.is_char_device():
+            return
+        self._first_run.keep_file(path)
+        if NUMBERED_CHECKPOINT.search(path.name):
+            self._logs.add_checkpoint(path)
+        if not flags:
+            return
+        self.written.add(path)
+        if flags & os.O_TRUNC or not path.exists():
+            self._owned.add(path)
+        if flags & os.O_APPEND:
+            self._logs.add_log(path, is_owned=path in self._owned)
+
+
+def _resolve(name: Any, folder: int) -> Path:
+    return Path(f"/proc/self/fd/{folder}" if folder >= 0 else ".", os.fsdecode(name)).resolve()
+
+
+def _is_log(file: Descriptor) -> bool:
+    """Return whether a file only grows at its end, unlike a database or an array."""
+    if file.flags & os.O_APPEND:
+        return True
+    if file.position < file.path.stat().st_size:
+        return False
+    return file.flags & os.O_ACCMODE == os.O_WRONLY or b"\0" not in os.pread(file.number, TEXT_SAMPLE_BYTES, 0)

@@ -1,0 +1,142 @@
+"""A process's private view of the files: it reads the real ones, and its changes go to an upper layer.
+
+A library (csrc) wraps the C library's file functions, so the view covers Python, native code and child programs.
+"""
+
+import ctypes
+import functools
+import multiprocessing
+import os
+import platform
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterable
+from enum import IntEnum
+from pathlib import Path
+from typing import Any
+
+from workers.common.errors import UnfitNode
+from workers.common.messages.reason import Reason
+from workers.kernels import build
+from workers.overlay.journal import CHANGES, Journal, read_journal
+from workers.overlay.upper import MERGED, SHARED, UpperLayer, read_marker
+
+VARIABLES = "LD_PRELOAD", "MUSTER_OVERLAY"
+"""The library sets these for `os.system`."""
+LIBRARY_FOLDERS = "~/.cache/huggingface", "~/.cache/modelscope", "~/.mindspore", "~/ascend", "~/atc_data"
+LIBRARY_VARIABLES = (
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "MODELSCOPE_CACHE",
+    "ASCEND_CACHE_PATH",
+    "ASCEND_WORK_PATH",
+    "ASCEND_PROCESS_LOG_PATH",
+)
+"""The downloads of model hubs, and CANN's logs and compiled operators, which concurrent processes share by design."""
+
+
+class Mode(IntEnum):
+    """As in csrc/overlay.h."""
+
+    OFF = 0
+    COPY_ON_WRITE = 1
+    WRITE_THROUGH = 2
+
+
+class Overlay:
+    """A view with its state in the new `folder`. A process can have only one.
+
+    Accesses below the `shared` folders, which must include `folder`, always reach the real files. With `parent`, the
+    folder of another view, this one starts with a copy of that view's changes.
+    """
+
+    def __init__(self, folder: Path, shared: Iterable[Path], parent: Path | None = None) -> None:
+        self.folder = folder.resolve()
+        self.upper = UpperLayer(self.folder / "upper")
+        self.shared = [path.resolve() for path in (*shared, *_list_library_folders())]
+        self.folder.mkdir()
+        self.upper.root.mkdir(MERGED)
+        (self.folder / "journal").touch()
+        (self.folder / "mode").write_bytes(bytes([Mode.OFF]))
+        if parent is not None:
+            _copy_layer(parent / "upper", self.upper.root)
+        for path in sorted(self.shared):
+            if path.parent.is_dir():
+                self.upper.mark(path, SHARED)
+        self._is_installed = False
+        self._mode = Mode.OFF
+
+    def enter(self) -> None:
+        """Keep all changes private from now on, also those of child processes. Raises UnfitNode."""
+        if not self._is_installed:
+            self._install()
+        self._set_mode(Mode.COPY_ON_WRITE)
+
+    def write_through(self) -> None:
+        """Keep the private files, but let changes to any others reach the real files. New programs see only those."""
+        changes = [path for path in self.read_journal().list_paths(*CHANGES) if "__pycache__" not in path.parts]
+        self._set_mode(Mode.WRITE_THROUGH if changes else Mode.OFF)
+
+    def leave(self) -> None:
+        """Use the real files, also in child processes. See `publish_changes` for the private ones."""
+        self._set_mode(Mode.OFF)
+
+    def read_journal(self) -> Journal:
+        """Return what the view's processes have seen and changed."""
+        return read_journal(self.folder / "journal")
+
+    def _set_mode(self, mode: Mode) -> None:
+        with (self.folder / "mode").open("r+b") as file:
+            file.write(bytes([mode]))
+        if self._mode == Mode.COPY_ON_WRITE:
+            for name in VARIABLES:
+                os.putenv(name, os.environ[name]) if name in os.environ else os.unsetenv(name)
+        self._mode = mode
+
+    def _install(self) -> None:
+        library = _load_library()
+        if error := library.overlay_open(bytes(self.folder)) or library.overlay_install():
+            raise UnfitNode(Reason.of("overlay_not_loaded", path=library._name, why=os.strerror(error)))
+        self._is_installed = True
+        sys.addaudithook(self._share_temporary_file)
+        # The kernel creates sockets, so their folder must be real. This path is short enough for a socket's address.
+        (self.folder / "sockets").mkdir()
+        sockets = f"/proc/{os.getpid()}/fd/{os.open(self.folder / 'sockets', os.O_PATH)}"
+        multiprocessing.current_process()._config.setdefault("tempdir", sockets)  # type: ignore[attr-defined]
+
+    def _share_temporary_file(self, event: str, args: tuple[Any, ...]) -> None:
+        """An audit hook. A file or folder with a unique name harms no other run, and other programs may need it."""
+        if event in ("tempfile.mkstemp", "tempfile.mkdtemp") and self._mode == Mode.COPY_ON_WRITE:
+            path = Path(os.fsdecode(args[0]))
+            if str(path.parent) in (tempfile.tempdir, "/dev/shm"):
+                _load_library().overlay_share_new(bytes(path))
+
+
+@functools.cache
+def _load_library() -> ctypes.CDLL:
+    target = f"overlay-{platform.machine()}"
+    path = build.locate_library(target)
+    try:
+        if not build.is_current(target):
+            raise UnfitNode(Reason.of("overlay_not_built", path=path))
+        if {" ", ":"} & set(str(path)):  # they separate the entries of LD_PRELOAD
+            return ctypes.CDLL(f"/proc/{os.getpid()}/fd/{os.open(path, os.O_RDONLY)}")
+        return ctypes.CDLL(str(path))
+    except OSError as error:
+        raise UnfitNode(Reason.of("overlay_not_loaded", path=path, why=error)) from error
+
+
+def _list_library_folders() -> list[Path]:
+    names = (*map(os.path.expanduser, LIBRARY_FOLDERS), *(os.environ.get(name, "") for name in LIBRARY_VARIABLES))
+    return [Path(name) for name in names if name.startswith("/")]
+
+
+def _copy_layer(source: Path, target: Path) -> None:
+    """Copy an upper layer, without its shared folders, pipes and sockets."""
+
+    def list_omitted(folder: str, names: list[str]) -> list[str]:
+        paths = (Path(folder, name) for name in names)
+        return [path.name for path in paths if read_marker(path) == SHARED or path.is_fifo() or path.is_socket()]
+
+    shutil.copytree(source, target, symlinks=True, ignore=list_omitted, dirs_exist_ok=True)
