@@ -98,6 +98,8 @@ PIPELINES = {
     "generator": lambda *shard: ds.GeneratorDataset(generate, ["a", "b"]).batch(3),
     "reshape after batch": lambda *shard: numbers(*shard).batch(5).map(np.ravel, "b").project(["b", "a"]),
     "BatchInfo": lambda *shard: numbers(*shard).batch(3, per_batch_map=add_numbers, input_columns=["a", "b"]),
+    "BatchInfo below repeat": lambda *shard: PIPELINES["BatchInfo"](*shard).repeat(2),
+    "BatchInfo below two repeats": lambda *shard: PIPELINES["BatchInfo"](*shard).repeat(2).take(3).repeat(3),
     "more columns": lambda *shard: numbers(*shard).batch(
         5, per_batch_map=lambda a, info: (a, np.negative(a)), input_columns=["a"], output_columns=["c", "d"]
     ),
@@ -195,11 +197,17 @@ def test_only_unsharded_data_has_a_note():
     assert [[*map(kind_of, each)] for each in notes] == [["elastic_unsharded"], [], []]
 
 
+class Logging(ds.DSCallback):
+    def ds_epoch_begin(self, context):
+        self.epoch = context.cur_epoch_num
+
+
 REFUSED = {
     "elastic_own_shards": lambda workers, worker: numbers().skip(10 * worker).take(10).batch(5),
     "elastic_other_shards": lambda workers, worker: numbers(8, worker).batch(5),
     "refused_varying_batch": lambda *shard: numbers(*shard).batch(lambda info: 1 + info.get_batch_num()),
     "refused_generator": lambda *shard: ds.GeneratorDataset(lambda: iter(np.random.rand(4, 1)), ["a"]).batch(2),
+    "elastic_dataset_callback": lambda *shard: numbers(*shard).batch(2).map(abs, callbacks=Logging()),
     "refused_filter": lambda *shard: numbers(*shard).filter(lambda a, b: a > 1).batch(2),
 }
 

@@ -122,10 +122,10 @@ class Feed:
         if self._first is None and isinstance(self.dataset, Mixture):
             self._check_sources(self.dataset, len(ids))
         before = GENERATOR_MONITOR.states(self)
-        fed = self._read(ids, epoch)
+        fed = self.read(ids, epoch)
         if GENERATOR_MONITOR.needs_recheck(before):
             with GENERATOR_MONITOR.aside():
-                again = self._read(ids, epoch)
+                again = self.read(ids, epoch)
             if not are_equal(fed.arrays, again.arrays):
                 raise ProgramError(UNSEEDED)
         if self._first is None:
@@ -150,7 +150,7 @@ class Feed:
             return
         ids, epoch, arrays = self._first
         with GENERATOR_MONITOR.aside():
-            again = self._read(ids, epoch)
+            again = self.read(ids, epoch)
         if not are_equal(arrays, again.arrays):
             raise ProgramError(Reason.of("heard_samples_changed"))
 
@@ -160,7 +160,8 @@ class Feed:
             return tuple(value[index] for value in self.dataset.values)
         return self.dataset[index]
 
-    def _read(self, ids: Ids, epoch: int) -> LoadedBatch:
+    def read(self, ids: Ids, epoch: int) -> LoadedBatch:
+        """Return the batch of `ids`, without the checks of `fetch`."""
         indices = ids.tolist()
         if self.forms_batches:
             arrays = self._run_pipeline(ids, epoch)

@@ -8,6 +8,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.data.generated import GeneratedRows
 from workers.data.samplers import Draw
 from workers.data.sources import Row, Source
 from workers.numerics.sampling import Ids
@@ -33,6 +34,8 @@ class SourceNode:
 
     def __init__(self, source: Source) -> None:
         self.source = source
+        rows = getattr(source, "source", None)
+        self._generated = rows if isinstance(rows, GeneratedRows) else None
 
     def __len__(self) -> int:
         return len(self.source)
@@ -43,6 +46,8 @@ class SourceNode:
 
     def row(self, index: int, epoch: int) -> Row:
         """See Rows."""
+        if self._generated is not None:
+            self._generated.check_passes(epoch + 1)
         return self.source.row(index)
 
 

@@ -210,14 +210,15 @@ class Pipeline:
 
     def name_rows(self, ids: Sequence[int], epoch: int) -> list[str]:
         """Name samples by their row in the source, or as `source:row` if there are several. A zip joins these by +."""
-        sources = self._list_sources()
+        sources = self.list_sources()
 
         def name_row(source: Source, row: int) -> str:
             return f"{sources.index(source)}:{row}" if len(sources) > 1 else str(row)
 
         return ["+".join(name_row(*place) for place in self._rows.locate(index, epoch)) for index in ids]
 
-    def _list_sources(self) -> list[Source]:
+    def list_sources(self) -> list[Source]:
+        """Return the sources from which the rows are read."""
         return list(self._builder.sources.values())
 
 

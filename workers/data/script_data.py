@@ -27,11 +27,21 @@ from workers.data.pipeline import Pipeline, split_at_batch
 from workers.data.seeding import preserving_generators, seed_sample
 from workers.data.sequential import SequentialSource
 from workers.data.sources import Row, Source, is_generated, open_unsharded
-from workers.data.structure import Need, Order, Scope, TreeBuilder, has_random_order, walk
+from workers.data.structure import (
+    Need,
+    Order,
+    Scope,
+    TreeBuilder,
+    has_random_order,
+    may_run_python,
+    name_dataset_callbacks,
+    walk,
+)
 from workers.numerics.sampling import Ids, permutation
 from workers.program import Program
 
 GLOBAL_SHUFFLE_FLAG = 2
+FUNCTION_OPTIONS = "per_batch_map", "operations"
 Attribute = tuple[str, str]
 """The class of a Python sampler, and the name of one of its integers."""
 
@@ -60,7 +70,6 @@ class ScriptPipeline(Pipeline):
         self._repeats = math.prod(
             abs(each.count) for each in self._batches if isinstance(each, operations.RepeatDataset)
         )
-        self._shared: dict[int, Source] = {}
 
     @staticmethod
     def _split(dataset: Any) -> tuple[Any, list[Any]]:
@@ -96,9 +105,9 @@ class ScriptPipeline(Pipeline):
         """Open a source with an index once for all workers. MindSpore reads each shard of any other."""
         if not isinstance(dataset, operations.MappableDataset):
             return SequentialSource(dataset, interleaves=not dataset.is_shuffled())
-        if dataset.origin not in self._shared:
-            self._shared[dataset.origin] = open_unsharded(dataset)
-        return self._shared[dataset.origin]
+        if not dataset.opened:
+            dataset.opened.append(open_unsharded(dataset))
+        return dataset.opened[0]  # type: ignore[no-any-return]
 
     def _reorder(self, rows: Rows, worker: int) -> Rows:
         """Give each reader of the whole dataset an order of its own, and apply a shuffle() that follows batch()."""
@@ -111,7 +120,15 @@ class ScriptPipeline(Pipeline):
             rows = DrawNode(rows, length, partial(_shuffle_batches, length, self.batch_size, seed))
         return rows
 
-    def _list_sources(self) -> list[Source]:
+    @property
+    def runs_user_code(self) -> bool:
+        """Whether Python code, which could keep state, takes part in selecting or reading the rows."""
+        has_sampler = any(isinstance(each, ds.Sampler) for each in _list_samplers(self._root))
+        has_functions = any(getattr(each, name, None) for each in self._batches for name in FUNCTION_OPTIONS)
+        return has_sampler or has_functions or may_run_python(self._root)
+
+    def list_sources(self) -> list[Source]:
+        """See Pipeline."""
         return list(dict.fromkeys(source for each in self._builders.values() for source in each.sources.values()))
 
     def _number_batch(self, first: int, epoch: int, seed: int) -> int:
@@ -225,10 +242,13 @@ def _copy_tree(dataset: Any, change: Callable[[Any], None]) -> Any:
 
 
 def _copy_checked(pipeline: Any) -> Any:
-    """Return a copy that marks the `origin` of further copies. Raise ProgramError for unsupported options."""
+    """Return a copy whose further copies share the `opened` sources. Raise ProgramError for unsupported options."""
+
+    if names := name_dataset_callbacks(pipeline):
+        raise ProgramError(Reason.of("elastic_dataset_callback", name=names[0]))
 
     def change(own: Any) -> None:
-        own.origin = id(own)
+        own.opened = []
         has_shards = any(isinstance(each, ds.DistributedSampler) and each.num_shards > 1 for each in vars(own).values())
         if own.children and has_shards:
             raise ProgramError(Reason.of("elastic_data_option", option="concat().use_sampler(DistributedSampler)"))

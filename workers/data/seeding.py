@@ -21,7 +21,7 @@ GLOBAL_GENERATORS = (np.random.mtrand._rand, vars(random)["_inst"])
 
 def seed_sample(*place: int) -> None:
     """Seed all global generators from a sample's (seed, epoch, index)."""
-    number = _hash_place(place)
+    number = hash_place(place)
     mindspore = sys.modules.get("mindspore")
     if mindspore is not None:
         mindspore.set_seed(number)  # and with it numpy, random and mindspore.dataset
@@ -32,10 +32,11 @@ def seed_sample(*place: int) -> None:
 
 def seed_operators(*place: int) -> None:
     """Seed only `random`, as `seed_sample` does. It is faster, and C++ operators get their seeds from there."""
-    random.seed(_hash_place(place))
+    random.seed(hash_place(place))
 
 
-def _hash_place(place: tuple[int, ...]) -> int:
+def hash_place(place: tuple[int, ...]) -> int:
+    """Return the seed for a place, such as (seed, epoch, index)."""
     return int.from_bytes(blake2b(repr(place).encode(), digest_size=4).digest()) >> 1
 
 

@@ -7,11 +7,9 @@ Generators are read into memory. Other sequential-only sources are indexed by se
 import atexit
 import copy
 import os
-import pickle
 import queue
 import weakref
 from collections.abc import Iterator, Sequence
-from itertools import zip_longest
 from typing import Any, Protocol
 
 import mindspore.dataset as ds
@@ -20,15 +18,12 @@ from mindspore.dataset.engine import datasets as nodes
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.data.seeding import preserving_generators, seed_sample
+from workers.data.generated import GeneratedRows
 from workers.data.sequential import SequentialSource
 from workers.numerics.sampling import Ids
 
 Row = dict[str, Any]
 LABEL_CHUNK_ROWS = 256
-MAX_GENERATED_BYTES = 256 << 20
-ARRAY_BYTES = 256
-"""The memory that an array takes apart from its elements."""
 
 
 class Source(Protocol):
@@ -66,33 +61,14 @@ def is_generated(dataset: Any) -> bool:
     return isinstance(dataset, ds.GeneratorDataset) and not hasattr(dataset.source, "__getitem__")
 
 
-def _read_generator(dataset: Any) -> list[tuple[Any, ...]]:
-    """Return a generator's rows. Raise ProgramError if they are many, or if its second epoch has others."""
-    plain = copy.copy(dataset)
-    plain.parent = []
-    rows = []
-    size = 0
-    with preserving_generators():
-        seed_sample(0)
-        iterator = plain.create_tuple_iterator(num_epochs=2, output_numpy=True)
-        for row in iterator:
-            rows.append(tuple(copy.deepcopy(row)))
-            size += sum(ARRAY_BYTES + getattr(value, "nbytes", 0) for value in row)
-            if size > MAX_GENERATED_BYTES:
-                raise ProgramError(Reason.of("refused_generator"))
-        again = (tuple(copy.deepcopy(row)) for row in iterator)
-        if any(pickle.dumps(one) != pickle.dumps(other) for one, other in zip_longest(rows, again)):
-            raise ProgramError(Reason.of("refused_generator"))
-    return rows
-
-
 class PythonSource:
     """The Python object in a GeneratorDataset or NumpySlicesDataset."""
 
     def __init__(self, dataset: Any) -> None:
         if dataset.has_batch_sampler or dataset.collate_fn is not None:
             raise ProgramError(Reason.of("refused_batch_sampler"))
-        self.source = _read_generator(dataset) if is_generated(dataset) else dataset.source
+        self.origin = dataset.source
+        self.source = GeneratedRows(dataset) if is_generated(dataset) else dataset.source
         self.names = dataset.column_names
         if not hasattr(self.source, "__len__"):
             raise ProgramError(Reason.of("refused_generator"))

@@ -21,6 +21,7 @@ from workers.data.batching import BATCHES, BatchNode, count_batches
 from workers.data.chains import can_chain, chain_operators
 from workers.data.conversion import converts_values, list_input_steps, list_steps
 from workers.data.draws import derive_seed, digest_sampler, run_sampler, run_shuffle
+from workers.data.generated import name_code
 from workers.data.nodes import (
     ColumnNode,
     ConcatNode,
@@ -124,6 +125,7 @@ class TreeBuilder:
         self._choose_conversion(root)
         self._operators, notes = pair_operators(root, self._read_first_row)
         self.notes += notes
+        self.notes += [Reason.of("note_dataset_callback", name=name) for name in name_dataset_callbacks(root)]
 
     def _choose_conversion(self, root: Any) -> None:
         """Pass objects between map() calls unconverted, as releases up to 0.4.0 did, if only that can read a row."""
@@ -375,6 +377,12 @@ class TreeBuilder:
     def _add_note(self, note: Reason) -> None:
         if note not in self.notes:
             self.notes.append(note)
+
+
+def name_dataset_callbacks(dataset: Any) -> list[Reason]:
+    """Name the `DSCallback`s of a pipeline. They count the rows of one iterator, which no rank runs."""
+    own = getattr(dataset, "callbacks", ()) if isinstance(dataset, operations.MapDataset) else ()
+    return [*(name for child in dataset.children for name in name_dataset_callbacks(child)), *map(name_code, own)]
 
 
 def depends_on_order(dataset: Any) -> bool:

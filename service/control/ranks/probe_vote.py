@@ -15,8 +15,13 @@ from service.control.health.node_faults import NodeFault
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.exclusions import exclude_nodes, locate, name_nodes
 from service.control.state.job import Job, Json
-from service.control.state.membership import adopt_numerics_version, find_numeric_mismatch, format_requirements
-from workers.common.messages.reason import Reason
+from service.control.state.membership import (
+    UNREPEATABLE_STARTS,
+    adopt_numerics_version,
+    find_numeric_mismatch,
+    format_requirements,
+)
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.reports import RankReport
 
 
@@ -100,14 +105,16 @@ def _break_tie(draft: Draft, votes: Sequence[Vote], refused: Mapping[int, Reason
     rank, why = next(iter(refused.items()))
     nodes = list(dict.fromkeys(vote.node for vote in votes))
     if len(nodes) == 1:
-        return Cause("STARTUP", locate(draft, nodes, Reason.of("rank_refused", rank=rank, why=why)), -1)
+        return Cause(
+            "STARTUP", locate(draft, nodes, Reason.of("rank_refused", rank=rank, why=why)), -1, is_final=_recurs(why)
+        )
     text = Reason.of("probe_tied", nodes=name_nodes(draft.seen, nodes), why=why)
     before = draft.job.exclusions
     for node in reversed(nodes) if len(nodes) == 2 else ():
         own = _elect([vote for vote in votes if vote.node == node], counts_ranks=True)
         values = {"probe": own.probe, "numeric_class": own.numeric_class}
         exclude_nodes(draft, NodeFault("probe", (node,), text, vote=values))
-    cause = Cause("STARTUP", text, -1)
+    cause = Cause("STARTUP", text, -1, is_final=_recurs(why))
     return cause if draft.job.exclusions == before else excuse(cause)
 
 
@@ -126,5 +133,10 @@ def _reject_minority(draft: Draft, votes: Sequence[Vote], refused: Mapping[int, 
         text = Reason.of("all_refused_packages", job=job.id, why=why, packages=wanted)
     else:
         text = Reason.of("all_refused", job=job.id, why=why)
-    cause = Cause("STARTUP", locate(draft, nodes, text), -1)
+    cause = Cause("STARTUP", locate(draft, nodes, text), -1, is_final=_recurs(why))
     return excuse(cause) if is_excluded else cause
+
+
+def _recurs(why: Reason) -> bool:
+    """Return whether another launch on the same nodes would be rejected too."""
+    return kind_of(why) in UNREPEATABLE_STARTS.values()

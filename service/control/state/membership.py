@@ -24,7 +24,9 @@ RULES = "rules"
 """Numeric class key for the version of Muster's numerics, which is not a property of the rank."""
 INSTALLED = frozenset({"mindspore", "numpy"})
 """Numeric class keys for installed package versions."""
-MISMATCH_CODES = "class_differs", "probe_differs"
+UNREPEATABLE_STARTS = {"data": "elastic_data_differs", "initial_weights": "elastic_weights_differ"}
+"""The message codes for an elastic script, by the part that differs. Each of its ranks runs the script's start."""
+MISMATCH_CODES = "class_differs", "probe_differs", *UNREPEATABLE_STARTS.values()
 """The message codes of `find_numeric_mismatch`."""
 MAX_MEMBERS_SEARCHED = 12
 """Maximum group size for the exact maximum-clique search; larger groups use a greedy approximation."""
@@ -177,6 +179,8 @@ def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     )
     for kind, required, actual in pairs:
         if parts := _differing_keys(required, actual):
+            if job.spec.elastic and (parts == ["data"] or "initial_weights" in parts):
+                return Reason.of(UNREPEATABLE_STARTS["data" if "data" in parts else "initial_weights"])
             part = parts[0]
             values = {"part": part, "its": repr(actual.get(part)), "wanted": repr(required.get(part))}
             return Reason.of(kind, parts=", ".join(parts), **values)

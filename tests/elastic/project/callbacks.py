@@ -2,6 +2,7 @@
 
 import logging
 import os
+import random
 import signal
 from pathlib import Path
 
@@ -152,6 +153,46 @@ class Annealing(AtStep):
 class Reordering(AtStep):
     def act(self, context):
         context.original_args().train_dataset.batch_size = 2
+
+
+class FreezingFirst(AtStep):
+    def on_train_begin(self, context):
+        self.script["network"].middle.set_train(False)
+
+    def act(self, context):
+        pass
+
+
+class FreezingAll(AtStep):
+    def act(self, context):
+        context.original_args().train_network.set_train(False)
+
+
+class Pulsing(AtStep):
+    """Changes the network for one step in the middle of an epoch."""
+
+    def on_train_step_begin(self, context):
+        self.script["network"].temperature = 1.0 + (context.original_args().cur_step_num == self.step)
+
+    def act(self, context):
+        self.script["network"].temperature = 1.0
+
+
+class Drawing(train.Callback):
+    """Records random numbers. From step 10 on, they come from a seed of its own."""
+
+    def __init__(self, script):
+        self.draws = script["recording"].losses
+
+    def on_train_step_end(self, context):
+        if context.original_args().cur_step_num == 10:
+            np.random.seed(7)
+        shuffled = ms.dataset.NumpySlicesDataset(np.arange(1000), shuffle=True)
+        self.draws.append([np.random.rand(), random.random(), int(shuffled[0][0])])
+        self.draws[-1] += [float(ops.randn(1)), float(ops.rand(1))]
+
+    def on_train_end(self, context):
+        self.draws.append([np.random.rand(), random.random()])
 
 
 def create_callbacks(script):

@@ -152,6 +152,19 @@ def test_a_rank_of_another_class_is_refused_with_the_part_that_differs() -> None
     assert decision.job.phase is Phase.DRAINING
 
 
+@pytest.mark.parametrize(
+    ("part", "code"), [("data", "elastic_data_differs"), ("initial_weights", "elastic_weights_differ")]
+)
+def test_an_elastic_script_that_starts_differently_on_each_rank_is_not_launched_again(part: str, code: str) -> None:
+    field = "numeric_class" if part == "data" else "probe"
+    seen: dict[int, HostSeen] = {host: report(host, "ready", **{field: {part: str(host)}}) for host in (1, 2)}
+    program = job(Phase.LAUNCHING, generation=1)
+    script = replace(program, spec=program.spec.model_copy(update={"elastic": True}))
+    retried, failed = (turn(each, generation(seal=1), two_hosts(), seen) for each in (program, script))
+    assert has_code(texts(failed), code)
+    assert (retried.job.ending, failed.job.ending) == (Phase.WAITING, Phase.FAILED)
+
+
 def test_when_only_packages_keep_a_job_from_its_bits_they_are_named_with_ways_to_go_on() -> None:
     had = {"device": "CPU", "mindspore": "2.9.0", "numpy": "1.26.4"}
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "p"}, numeric_class=had)

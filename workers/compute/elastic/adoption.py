@@ -16,6 +16,7 @@ from workers.common.wire.protocol import Work
 from workers.compute.device.cpu import avoid_reference_convolution
 from workers.compute.device.runtime import choose_device, is_cpu_target, is_graph_mode, set_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop, refuse_callbacks
+from workers.compute.elastic.data_state import refuse_data_state
 from workers.compute.elastic.interception import TrainCall, intercept_training
 from workers.compute.elastic.last_worker import LastWorker
 from workers.compute.elastic.splitting import CellSplitter, Split
@@ -74,6 +75,7 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
     data = divide_data(call.arguments["train_dataset"], work.shards, call.where, ask_last)
     epoch_steps = call.sink_size or data.batch_count
     work = _apply_call(work, data, epoch_steps * (call.arguments["epoch"] - call.arguments["initial_epoch"]))
+    refuse_data_state(data.dataset, work.steps or 0, call.where)
     read_batch = _create_reader(work, Program(splitter.network, lambda _: None, data.dataset))
     split = splitter.split(_read_examples(read_batch), is_reference=is_reference)
     if is_reference:

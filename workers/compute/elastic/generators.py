@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
+import mindspore as ms
 import numpy as np
 from mindspore import dataset as ds
 
-from workers.data.seeding import capture_generators, restore_generators, seed_sample
+from workers.data.seeding import capture_generators, hash_place, restore_generators, seed_sample
 
 CALLBACKS = -1
 """Takes the place of the epoch in a sample's seed."""
@@ -37,6 +38,7 @@ class CallbackGenerators:
             state, dataset_seed = self._memory.generators
             restore_generators(state)
             self._set_dataset_seed(dataset_seed)
+        ms.manual_seed(hash_place((self._seed, CALLBACKS, step)))  # the generator of `mint` on accelerators
 
     @contextmanager
     def lending(self, step: int) -> Iterator[None]:

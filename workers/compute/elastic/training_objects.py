@@ -62,7 +62,7 @@ class TrainingObjects:
             "network": training_loop.get_train_network(call.model),
             "dataset": call.arguments["train_dataset"],
         }
-        self._unused: ObjectGraph | None = ObjectGraph(self._roots, _describe_outline)
+        self._unused: ObjectGraph | None = ObjectGraph(self._roots, describe_outline)
         self._scratch: set[tuple[int, Any]] = set()
         """(Owner's id, member) of what may change: the callbacks' own keys, and what the training itself writes."""
         self._caches: set[int] = set()
@@ -80,7 +80,7 @@ class TrainingObjects:
         self._last = read_baseline(self.graph)
         self._learn_from_startup()
         reached = _find_reached(loop.custom, self.graph)
-        self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, _describe_outline), reached)
+        self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, describe_outline), reached)
         self._protected = _list_protected(self.graph.objects.values(), reached)
 
     def _learn_from_startup(self) -> None:
@@ -173,7 +173,7 @@ def _describe_training(item: Any) -> Node:
     return Node((*node.states, hooks), node.links)
 
 
-def _describe_outline(item: Any) -> Node:
+def describe_outline(item: Any) -> Node:
     """Return a node without the values of arrays, and without the content of long containers."""
     return Node() if _is_bulk(item) else describe_references(item)
 

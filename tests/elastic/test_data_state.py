@@ -1,0 +1,184 @@
+"""Data that changes with what has been read is refused, from whichever epoch on. Other state is accepted."""
+
+import itertools
+
+import numpy as np
+import pytest
+
+from tests.elastic.test_data import WHERE, Logging, divide
+from tests.messages import pattern
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import kind_of
+from workers.data.pipeline import Pipeline
+
+ds = pytest.importorskip("mindspore.dataset")
+pytestmark = pytest.mark.mindspore
+ROWS = 300
+EPOCHS = 14
+LATE = 10
+"""The epoch from which the schedules change the samples."""
+
+
+def check(build):
+    from workers.compute.elastic.data_state import refuse_data_state
+
+    ds.config.set_seed(1)
+    data = divide(lambda *_: build.batch(4), 1)
+    refuse_data_state(data.dataset, EPOCHS * data.batch_count, WHERE)
+
+
+class Source:
+    """Calls a function of itself and the index, which says whether the schedule has begun."""
+
+    def __init__(self, is_late):
+        self.is_late = is_late
+        self.calls = 0
+        self.epoch = 0
+        self.visits = np.zeros(ROWS, np.int64)
+        self.counts = [0] * ROWS
+        self.seen = []
+        self.cache = {}
+        self.ticks = itertools.count()
+
+    def __len__(self):
+        return ROWS
+
+    def __getitem__(self, index):
+        return np.float32(index + self.is_late(self, index))
+
+
+def count_calls(source, index):
+    source.calls += 1
+    return source.calls > LATE * ROWS
+
+
+def count_first_rows(source, index):
+    source.epoch = source.epoch + (index == 0)
+    return source.epoch > LATE
+
+
+def count_wraps(source, index):
+    source.calls += 1
+    if source.calls == ROWS:
+        source.calls = 0
+        source.epoch += 1
+    return source.epoch >= LATE
+
+
+def count_in_array(source, index):
+    source.visits[index] += 1
+    return source.visits[index] > LATE
+
+
+def count_in_list(source, index):
+    source.counts[index] += 1
+    return source.counts[index] > LATE
+
+
+def count_in_dict(source, index):
+    source.cache[index] = source.cache.get(index, 0) + 1
+    return source.cache[index] > LATE
+
+
+def count_by_length(source, index):
+    source.seen.append(index)
+    return len(source.seen) > LATE * ROWS
+
+
+def count_with_iterator(source, index):
+    return next(source.ticks) > LATE * ROWS
+
+
+def count_for_one_epoch(source, index):
+    source.calls += 1
+    return source.calls // ROWS == LATE
+
+
+def keep_statistics(source, index):
+    source.calls += 1
+    source.visits[index] += 1
+    source.seen.append(index)
+    source.epoch = index
+    return source.cache.setdefault(index, index % 2)
+
+
+SCHEDULES = {
+    count_calls: "calls",
+    count_first_rows: "epoch",
+    count_wraps: "epoch",
+    count_in_array: "visits",
+    count_in_list: "counts",
+    count_in_dict: "cache",
+    count_by_length: "seen",
+    count_with_iterator: "ticks",
+    count_for_one_epoch: "calls",
+}
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_a_counter_in_a_source_is_refused_before_the_training(schedule):
+    with pytest.raises(ProgramError, match=pattern("elastic_data_state")) as caught:
+        check(ds.GeneratorDataset(Source(schedule), ["a"]))
+    assert f"source.{SCHEDULES[schedule]}" in str(caught.value)
+
+
+def test_caches_and_statistics_are_accepted():
+    source = Source(keep_statistics)
+    check(ds.GeneratorDataset(source, ["a"]))
+    assert 0 < source.calls < ROWS
+
+
+def test_counters_in_transforms_and_samplers_are_refused():
+    calls = 0
+
+    def fade(column, *_):
+        nonlocal calls
+        calls += 1
+        return column if calls < LATE * ROWS // 4 else np.negative(column)
+
+    class Counting:
+        passes = 0
+
+        def __iter__(self):
+            Counting.passes += 1
+            return iter(range(ROWS))
+
+    def rows(**options):
+        return ds.NumpySlicesDataset(np.arange(1, ROWS + 1), ["a"], **options)
+
+    per_batch = rows().batch(1, per_batch_map=lambda a, info: (fade(a),), input_columns=["a"])
+    for pipeline in (rows().map(fade), per_batch, rows(sampler=Counting())):
+        calls = 0
+        with pytest.raises(ProgramError, match=pattern("elastic_data_state")):
+            check(pipeline)
+
+
+class Curriculum:
+    def __init__(self, late):
+        self.late = late
+        self.passes = 0
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        yield from (np.float32(row + (self.passes == self.late)) for row in range(8))
+        self.passes += 1
+
+
+def test_every_pass_of_a_generator_that_the_job_uses_is_checked():
+    check(ds.GeneratorDataset(Curriculum(EPOCHS), ["a"]))
+    with pytest.raises(ProgramError, match=pattern("refused_generator_pass", number=str(EPOCHS))):
+        check(ds.GeneratorDataset(Curriculum(EPOCHS - 1), ["a"]))
+
+
+def test_a_program_fails_in_the_epoch_in_which_its_generator_changes():
+    pipeline = Pipeline(ds.GeneratorDataset(Curriculum(3), ["a"]))
+    pipeline.select_epoch(2)[0]
+    with pytest.raises(ProgramError, match=pattern("refused_generator_pass", number="4")):
+        pipeline.select_epoch(3)[0]
+
+
+def test_a_program_is_told_that_its_dataset_callback_is_not_called():
+    pipeline = Pipeline(ds.NumpySlicesDataset(np.arange(4), ["a"]).map(abs, callbacks=Logging()))
+    assert [*map(kind_of, pipeline.list_notes())] == ["note_dataset_callback"]

@@ -1,0 +1,240 @@
+"""Refuses an elastic script whose samples depend on how much has been read before.
+
+Each rank reads only its part of the data, so a counter in a source or a transform runs slower than in plain MindSpore,
+and may never reach the value at which a schedule begins. Before the training, Muster therefore finds the counters that
+reading advances, gives them the values of later steps, and reads the first batch again.
+"""
+
+import dis
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+import numpy as np
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, abridge
+from workers.compute.elastic.readings import MISSING, Change, Reading, list_changes, read_baseline, read_objects
+from workers.compute.elastic.training_objects import describe_outline
+from workers.data.feed import Feed, are_equal
+from workers.data.generated import GeneratedRows
+from workers.data.script_data import ScriptPipeline
+from workers.data.seeding import preserving_generators
+from workers.data.sources import PythonSource
+from workers.numerics.state import Array
+from workers.program import Program
+from workers.snapshot.graph import ObjectGraph
+from workers.snapshot.nodes import Node, is_project_file
+from workers.snapshot.nodes import describe as describe_plainly
+
+GEOMETRIC_TRIALS = 12
+MAX_EVEN_TRIALS = 64
+MAX_ARRAY_BYTES = 1 << 20
+MAX_LIST_LENGTH = 10_000_000
+MUSTER_FOLDER = f"{Path(__file__).parents[2]}/"
+
+
+@dataclass(frozen=True, slots=True)
+class Counter:
+    """A number, an array or the length of a list, which one round of reading increases by `step`."""
+
+    change: Change
+    value: Any
+    step: Any
+
+    def write(self, graph: ObjectGraph, rounds: int) -> None:
+        """Set it to its value after further rounds."""
+        change = self.change
+        if isinstance(self.value, list) and isinstance(self.step, list):
+            value = self.value + self.step * min(rounds, MAX_LIST_LENGTH // len(self.step))
+        elif isinstance(self.value, list):
+            value = [each + step * rounds if step else each for each, step in zip(self.value, self.step, strict=True)]
+        else:
+            value = self.value + self.step * rounds
+        if change.is_entry:
+            change.owner[change.member] = value
+        elif write := graph.tracked[change.key].state.write:
+            write(value if change.member is MISSING else {change.member: value})
+
+
+def refuse_data_state(dataset: ScriptPipeline, steps: int, where: Reason) -> None:
+    """Raise ProgramError if the rows of one of the job's `steps` would depend on what has been read before."""
+    passes = -(-steps // dataset.count_pass_steps())
+    try:
+        with preserving_generators():
+            for source in dataset.list_sources():
+                if isinstance(source, PythonSource) and isinstance(source.source, GeneratedRows):
+                    _check_generator(source.source, source.origin, passes)
+            if dataset.runs_user_code:
+                _check_counters(dataset, steps * len(dataset.worker_pipelines), passes)
+    except ProgramError as error:
+        raise ProgramError(Reason.of("elastic_data", where=where, why=Reason.from_error(error))) from error
+
+
+def _check_generator(rows: GeneratedRows, generator: Any, passes: int) -> None:
+    """Compare the passes that fit into the startup. The others are compared when the job reaches them."""
+    if passes <= 2:
+        return
+    graph = ObjectGraph({"generator": generator}, _describe_data)
+    rows.check_next_pass()
+    has_state = any(list_changes(graph, read_baseline(graph), read_objects(graph)))
+    if has_state:
+        rows.check_passes(passes)
+    rows.has_state = has_state
+
+
+def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
+    feed = Feed(dataset, Program(None, list, dataset), 0)
+    ids = np.arange(min(dataset.batch_size, feed.length))
+
+    def read() -> tuple[Array, ...]:
+        return feed.read(ids, 0).arrays
+
+    _read_round(dataset, read)  # fills the caches
+    graph = ObjectGraph({"dataset": dataset.original}, _describe_data)
+    before = read_baseline(graph)
+    arrays = {key: graph.objects[key[0]].copy() for key in before if _is_numeric_array(graph.objects[key[0]])}
+    with _recording_code() as codes:
+        expected = _read_round(dataset, read)
+    after = read_objects(graph)
+    counters = list(_find_counters(graph, before, after, arrays, _list_incremented(codes)))
+    affects = partial(_affects, graph, trials=_choose_trials(batches, passes), read=read, expected=expected)
+    if counters and affects(counters):
+        alone = next(([each] for each in counters if affects([each])), counters)
+        _refuse([each.change.label for each in alone])
+    _refuse([each.label for each in list_changes(graph, before, after) if isinstance(each.owner, Iterator)])
+    if passes > 1:
+        _check_samplers(dataset, graph)
+
+
+def _read_round(dataset: ScriptPipeline, read: Callable[[], tuple[Array, ...]]) -> tuple[Array, ...]:
+    """Read a batch, and the rows by which a source may count its passes."""
+    for source in dataset.list_sources():
+        if isinstance(source, PythonSource):
+            for index in (0, len(source) - 1):
+                with suppress(Exception):  # the pipeline may skip this row, and otherwise the job reports the error
+                    source.row(index)
+    return read()
+
+
+def _check_samplers(dataset: ScriptPipeline, graph: ObjectGraph) -> None:
+    """A sampler's own state is replayed on a copy. A global variable would count the copies' passes too."""
+    before = read_objects(graph)
+    dataset.name_rows([0], 1)
+    _refuse([each.label for each in list_changes(graph, before, read_objects(graph)) if _is_number(each.new)])
+
+
+def _refuse(names: list[str]) -> None:
+    if names:
+        raise ProgramError(Reason.of("elastic_data_state", names=abridge(names)))
+
+
+def _choose_trials(batches: int, passes: int) -> list[int]:
+    """Return numbers of rounds: small ones for a counter of passes, and two in each pass for a counter of rows."""
+    even = np.linspace(1, batches, min(2 * passes + 1, MAX_EVEN_TRIALS))
+    return sorted({round(each) for each in (*np.geomspace(1, batches, GEOMETRIC_TRIALS), *even)})
+
+
+def _affects(
+    graph: ObjectGraph,
+    counters: list[Counter],
+    trials: list[int],
+    read: Callable[[], tuple[Array, ...]],
+    expected: tuple[Array, ...],
+) -> bool:
+    """Return whether later values of the counters change the batch."""
+    try:
+        for rounds in trials:
+            for counter in counters:
+                counter.write(graph, rounds)
+            try:
+                if not are_equal(read(), expected):
+                    return True
+            except LookupError:  # an index that the script's own code would have reset by then
+                continue
+        return False
+    finally:
+        for counter in counters:
+            counter.write(graph, 0)
+
+
+def _find_counters(
+    graph: ObjectGraph, before: Reading, after: Reading, arrays: Mapping[Any, Array], incremented: set[str]
+) -> Iterator[Counter]:
+    """Yield what has grown, and the integers that a branch of the same code increments, such as at a pass's end."""
+    found = set()
+    for change in list_changes(graph, before, after):
+        old, new = change.old, change.new
+        found.add((change.key, change.member))
+        if _is_number(old) and _is_number(new):
+            yield Counter(change, new, new - old)
+        elif change.key in arrays:
+            yield Counter(change, change.owner.copy(), change.owner - arrays[change.key])
+        elif isinstance(change.owner, list) and len(new) > len(old):
+            yield Counter(change, new, new[len(old) :])
+        elif isinstance(change.owner, list) and len(new) == len(old):
+            pairs = zip(old, new, strict=True)
+            yield Counter(change, new, tuple(b - a if _is_number(a) and _is_number(b) else 0 for a, b in pairs))
+    for key, members in after.items():
+        owner = graph.objects[key[0]]
+        is_entry = isinstance(owner, dict) and isinstance(members, list)
+        for name in incremented if is_entry or isinstance(members, dict) else ():
+            member = "cell_contents" if key[0].endswith(f".{name}") and "cell_contents" in members else name
+            value = (owner if is_entry else members).get(member)
+            if _is_number(value) and (key, member) not in found:
+                yield Counter(Change(key, owner, value, value, member, is_entry), value, 1)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | np.number) and not isinstance(value, bool)
+
+
+def _is_numeric_array(item: Any) -> bool:
+    return isinstance(item, np.ndarray) and item.dtype.kind in "iuf"
+
+
+@contextmanager
+def _recording_code() -> Iterator[set[CodeType]]:
+    """Collect the code that runs within the context."""
+    codes: set[CodeType] = set()
+    previous = sys.getprofile()
+    sys.setprofile(lambda frame, event, _: codes.add(frame.f_code))
+    try:
+        yield codes
+    finally:
+        sys.setprofile(previous)
+
+
+def _list_incremented(codes: set[CodeType]) -> set[str]:
+    """Return the attributes, variables and keys to which the user's code applies `+=`, other than local variables."""
+    names = set()
+    for code in codes:
+        if not is_project_file(code.co_filename) or code.co_filename.startswith(MUSTER_FOLDER):
+            continue
+        instructions = [each for each in dis.get_instructions(code) if each.opname != "SWAP"]
+        for operation, store in pairwise(instructions):
+            if operation.argrepr != "+=":
+                continue
+            if store.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"):
+                names.add(store.argval)
+            elif store.opname == "STORE_SUBSCR":
+                line = store.positions and store.positions.lineno
+                same_line = (each for each in instructions if each.positions and each.positions.lineno == line)
+                names.update(each.argval for each in same_line if each.opname == "LOAD_CONST")
+    return {name for name in names if isinstance(name, str)}
+
+
+def _describe_data(item: Any) -> Node:
+    """Besides the outline, read the tables of numbers, in which a source may count the visits of each row."""
+    if isinstance(item, np.ndarray):
+        is_table = _is_numeric_array(item) and item.nbytes <= MAX_ARRAY_BYTES
+    else:
+        values = item.values() if isinstance(item, dict) else item
+        is_table = isinstance(item, list | dict) and _is_number(next(iter(values), None))
+    return describe_plainly(item) if is_table else describe_outline(item)
