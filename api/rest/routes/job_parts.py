@@ -14,6 +14,7 @@ from service.planning.advice import advice as advise
 from service.planning.advice import advise_on_host
 from service.store.logs import Wanted
 from service.store.metrics import Series, split_non_finite
+from workers.common.messages.reason import reword_for_script
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.storage.completions import list_completions
 from workers.common.storage.rollouts import STEP_METRIC, list_shown_groups
@@ -44,7 +45,10 @@ def advice(job: str, back: Back) -> Annotated[Rows, rows_of(responses.Advice)]:
     live_ranks = back.queries.ranks(job)
     suggestions = advise(live_ranks, back.queries.balance(job))
     if live_ranks:  # the metrics outlast the training
-        suggestions += advise_on_host(back.queries.job(job)["metrics"])
+        status = back.queries.job(job)
+        suggestions += advise_on_host(status["metrics"])
+        if status["spec"].get("elastic"):
+            suggestions = [*map(reword_for_script, suggestions)]
     return Rows(items=[{"text": str(text), "text_parts": text.parts} for text in suggestions])
 
 

@@ -2,7 +2,7 @@
 
 import re
 
-from workers.common.messages.reason import CATALOGS, MESSAGES
+from workers.common.messages.reason import CATALOGS, MESSAGES, SCRIPT_SUFFIX
 
 ERRORS_HEAD = """# Error codes
 
@@ -16,6 +16,7 @@ its arguments as `values`, which can contain nested messages. A rejected API req
 for each invalid field in `errors_parts`. The tables are generated from the message catalogs.
 A code that is part of a longer message is shown in **bold** within a typical one. See the
 [glossary](glossary.md) for host, generation, replica and other terms.
+An [elastic script](../guides/elastic.md) gets `CODE_in_script` instead of a `CODE` whose remedy suits only programs.
 
 | Argument | Meaning |
 |---|---|
@@ -328,6 +329,7 @@ def errors_page() -> str:
 def render_in_context(code: str) -> str:
     """Render a template, in bold within its enclosing messages if it has any."""
     text = _escape_template(MESSAGES[code][0])
+    code = code.removesuffix(SCRIPT_SUFFIX)
     if _find_key(NESTED, code) or _find_key(CONTEXTS, code):
         text = re.sub(r"^(; )?(.*)", r"\1**\2**", text)
     elif code in CATALOGS["fragments.json"]:

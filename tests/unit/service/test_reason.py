@@ -16,7 +16,7 @@ from service.control.state.job import Phase
 from service.settings import ROOT
 from workers.common.messages.legacy import LEGACY_TEMPLATES
 from workers.common.messages.plurals import inflect_template
-from workers.common.messages.reason import CATALOGS, MESSAGES, Reason, in_ranks, parts_of
+from workers.common.messages.reason import CATALOGS, MESSAGES, SCRIPT_SUFFIX, Reason, in_ranks, parts_of
 from workers.common.spec.model import FAILURES
 
 SOURCES = [
@@ -85,6 +85,7 @@ def test_every_code_is_used() -> None:
     retired |= {"anomaly_unexplained", "refused_loss", "transport_mixed", "reward_always_fails"}
     retired |= {"refused_padded", "refused_per_batch"}
     derived = {f"value_{name}" for name in get_args(ErrorType)}
+    derived |= {word + SCRIPT_SUFFIX for word in words}
     looked_up = ("name_", "recipe_says_")
     assert {code for code in MESSAGES.keys() - words - derived if not code.startswith(looked_up)} == retired
 

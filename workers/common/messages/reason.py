@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from threading import Event
 from typing import TYPE_CHECKING, Any, Final
 
 from .characters import replace_invalid
@@ -17,7 +18,8 @@ from .legacy import parse_legacy
 from .plurals import inflect_template
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from threading import Event
+from typing_extensions import Self
 
 Json = dict[str, Any]
 
@@ -31,6 +33,10 @@ ERROR_CODES: Final = tuple(
     code for name, catalog in CATALOGS.items() if name not in ("events.json", "fragments.json") for code in catalog
 )
 """Codes of errors and warnings, as opposed to routine events and sentence fragments."""
+SCRIPT_SUFFIX: Final = "_in_script"
+"""Ends the code of a message's variant for elastic scripts, whose users have no `ctx` and may set few fields."""
+RUNS_SCRIPT: Final = Event()
+"""Set in a process that runs an elastic script. `Reason.of` then prefers these variants."""
 
 
 class Reason(str):
@@ -51,6 +57,7 @@ class Reason(str):
     @classmethod
     def of(cls, code: str, /, **arguments: object) -> Self:
         """Format a catalog message. Lists are joined with semicolons, and an exception contributes its message."""
+        code = select_script_code(code) if RUNS_SCRIPT.is_set() else code
         texts = {name: "; ".join(item) if isinstance(item, list | tuple) else item for name, item in arguments.items()}
         values = {name: _serialize(value) for name, value in arguments.items()}
         template = MESSAGES[code][0]
@@ -79,6 +86,17 @@ class Reason(str):
 
 
 NOTHING: Final = Reason("")
+
+
+def select_script_code(code: str) -> str:
+    """Return the code of a message's variant for elastic scripts, or else its own."""
+    return code + SCRIPT_SUFFIX if code + SCRIPT_SUFFIX in MESSAGES else code
+
+
+def reword_for_script(reason: Reason) -> Reason:
+    """Return the variant for elastic scripts of a message that was made outside their ranks."""
+    parts = reason.parts
+    return Reason(*_deserialize(parts | {"kind": select_script_code(parts["kind"])})) if parts else reason
 
 
 def parts_of(text: str) -> Json | None:

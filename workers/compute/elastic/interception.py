@@ -10,7 +10,7 @@ from typing import Any
 
 from mindspore.train import Model
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import RUNS_SCRIPT, Reason
 from workers.compute.elastic.gradient_hooks import intercept_hooks
 from workers.compute.elastic.later_calls import find_next_call, is_in_loop
 from workers.compute.elastic.own_loops import OwnLoopGuard
@@ -32,6 +32,7 @@ class TrainCall:
 
 def intercept_training(script: ScriptThread) -> None:
     """Make the script pause with its `TrainCall`, and make the call return when the script continues."""
+    RUNS_SCRIPT.set()
     calls: list[TrainCall] = []
     guard = OwnLoopGuard(script)
 
