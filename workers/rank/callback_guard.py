@@ -7,8 +7,9 @@ from typing import NoReturn
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.elastic.adoption import AdoptedScript
-from workers.compute.elastic.generators import CALLBACKS
 from workers.compute.elastic.modes import TrainingModes
+from workers.compute.elastic.objects import keep_memory
+from workers.compute.engine.model import Model
 from workers.numerics.state import State
 from workers.rank.generation import Generation
 from workers.rank.resuming import digest_tensors
@@ -17,7 +18,8 @@ from workers.rank.resuming import digest_tensors
 class CallbackGuard:
     """Exists on the rank that runs the callbacks."""
 
-    def __init__(self, script: AdoptedScript) -> None:
+    def __init__(self, script: AdoptedScript, model: Model) -> None:
+        self._kept = keep_memory(model.parameters)
         self._loop = script.callbacks
         self._training = script.training
         self._training.begin(self._loop)
@@ -26,13 +28,15 @@ class CallbackGuard:
     @contextmanager
     def lending(self, generation: Generation) -> Iterator[None]:
         """Let the script use the parameters. A callback may swap in averaged weights, which no checkpoint may read."""
-        rank_state = generation.rank_state
-        model = rank_state.engine.model
+        model = generation.rank_state.engine.model
         generation.fence()
-        model.reseed(rank_state.work.seed, rank_state.state.step, CALLBACKS)
+        self._loop.generators.seed_keys = model.reseed
         model.transfer.flush()
+        keys = {id(cell.key) for cell in model.network.generators}
+        self._kept |= keys  # a random operator assigns its key
         with self._loop.pausing_training(), self._modes.lending():
             yield
+        self._kept -= keys
 
     @contextmanager
     def guarding(self, generation: Generation, *, is_entering: bool) -> Iterator[None]:

@@ -21,7 +21,7 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.elastic.adoption import HISTORY, HISTORY_STEPS, AdoptedScript, adopt_script
-from workers.compute.elastic.objects import CallbackObjects, keep_memory
+from workers.compute.elastic.objects import CallbackObjects
 from workers.compute.elastic.open_files import OpenFiles
 from workers.compute.internals import summaries, training_loop
 from workers.numerics.metrics import aggregate_metrics
@@ -113,8 +113,7 @@ class Leader:
         return False
 
     def _begin(self) -> None:
-        keep_memory(self._model.parameters)
-        self._guard = CallbackGuard(self._script)
+        self._guard = CallbackGuard(self._script, self._model)
         with self._guard.guarding(self._generation, is_entering=True):
             self._script.thread.call(self._loop.begin)
         if self._rank_state.state.step:

@@ -71,7 +71,7 @@ class CallbackLoop:
         self.context = train.RunContext(self._params)
         self.memory = self.context.muster_memory = SimpleNamespace(generators=None, modes=())
         """What the callbacks have left in the global generators and the cells. It is stored with their own state."""
-        self._generators = CallbackGenerators(seed, self.memory)
+        self.generators = CallbackGenerators(seed, self.memory)
         self.items = training_loop.list_callbacks(self._manager)
         self.custom = [item for item in self.items if not _is_observer(item)]
         self._has_custom_steps = any(_overrides(item, STEP_METHODS) for item in self.custom)
@@ -114,13 +114,13 @@ class CallbackLoop:
         self._params.dataset_sink_mode = self._is_sink
         if self._is_sink:
             self._params.sink_size = self.call.sink_size
-        with self._generators.lending(BEGIN):
+        with self.generators.lending(BEGIN):
             self._manager.on_train_begin(self.context)
 
     def cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         """Run the callbacks of a boundary, and return whether they stop the training. The first has no outputs."""
         may_draw = build_outputs is None or self.runs_user_code(step)
-        with self._generators.lending(step) if may_draw else nullcontext():
+        with self.generators.lending(step) if may_draw else nullcontext():
             sys.setprofile(self._watch_call)
             try:
                 return self._cross(step, build_outputs, is_last=is_last)
@@ -149,7 +149,7 @@ class CallbackLoop:
 
     def end(self) -> None:
         """End the training. The code after it continues with the same generators."""
-        self._generators.seed(END)
+        self.generators.seed(END)
         self._manager.on_train_end(self.context)
 
     def take_results(self) -> tuple[dict[str, float], bool]:
@@ -174,7 +174,7 @@ class CallbackLoop:
         if self._reads_batches:
             watch = sys.getprofile()
             sys.setprofile(None)  # the loader's own checks visit the network
-            with self._generators.ignoring_seeds():
+            with self.generators.ignoring_seeds():
                 params.train_dataset_element = self.read_batch(index)
             sys.setprofile(watch)
         self._manager.on_train_step_begin(self.context)

@@ -13,10 +13,11 @@ import mindspore as ms
 import numpy as np
 from mindspore import dataset as ds
 
+from workers.compute.internals import training_loop
 from workers.data.seeding import capture_generators, hash_place, restore_generators, seed_sample
 
 CALLBACKS = -1
-"""Takes the place of the epoch in a sample's seed."""
+"""Takes the place of the epoch in a sample's seed, and of the micro-batch in an operator's."""
 BEGIN = -1
 END = -2
 """The places of `on_train_begin` and `on_train_end` among the boundaries."""
@@ -29,9 +30,13 @@ class CallbackGenerators:
         self._seed = seed
         self._memory = memory
         self._is_seeded_by_script = False
+        self.seed_keys: Callable[[int, int, int], None] = lambda seed, step, micro_batch: None
+        """Seeds the random operators that the rank has replaced."""
 
     def seed(self, step: int) -> None:
         """Prepare the generators for a boundary."""
+        training_loop.wait_for_operators()  # those of the previous boundary may still read the keys
+        self.seed_keys(self._seed, step, CALLBACKS)
         if self._memory.generators is None:
             seed_sample(self._seed, CALLBACKS, step)
         else:

@@ -81,8 +81,11 @@ def _reduce(item: Any) -> Any:
     return reduce_stream(item) if isinstance(item, io.IOBase) else reduce(item)
 
 
-def keep_memory(parameters: Mapping[str, Parameter]) -> None:
-    """Make `set_data` and `load_param_into_net` write into these parameters' memory, which the rank's graphs use."""
+def keep_memory(parameters: Mapping[str, Parameter]) -> set[int]:
+    """Make `set_data` and `load_param_into_net` write into these parameters' memory, which the rank's graphs use.
+
+    Return the set of their ids, to which others can be added.
+    """
     kept = set(map(id, parameters.values()))
     replace_memory = Tensor.assign_value
 
@@ -93,3 +96,4 @@ def keep_memory(parameters: Mapping[str, Parameter]) -> None:
         return tensor
 
     Tensor.assign_value = assign_value
+    return kept
