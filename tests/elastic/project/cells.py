@@ -307,6 +307,24 @@ class Hooked(Step):
         return loss
 
 
+class Averaging(nn.Cell):
+    """Takes the mean of its network's loss for each sample."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(auto_prefix=False)
+        self.network = nn.WithLossCell(network, nn.SoftmaxCrossEntropyWithLogits(sparse=True))
+        self.optimizer = optimizer
+        self.differentiate = ms.value_and_grad(self.forward, None, optimizer.parameters)
+
+    def forward(self, x, y):
+        return self.network(x, y).mean()
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        self.optimizer(gradients)
+        return loss
+
+
 def squash(gradient):
     return 4 * ops.tanh(gradient / 8)
 
@@ -324,5 +342,5 @@ CELLS = {
     cell.__name__: cell
     for cell in (Clipping, ClippingFirst, Scaling, Auxiliary, Inline, Sharpness, Smoothing, Normalizing)
 }
-CELLS |= {cell.__name__: cell for cell in (Skipping, Guarding, Disagreeing, Hooked, *Late.__subclasses__())}
+CELLS |= {cell.__name__: cell for cell in (Skipping, Averaging, Guarding, Disagreeing, Hooked, *Late.__subclasses__())}
 CELLS["TwoLosses"] = lambda network, loss, optimizer: nn.TrainOneStepCell(TwoLosses(network, loss), optimizer, None)

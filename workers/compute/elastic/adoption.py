@@ -33,6 +33,7 @@ from workers.data.arrangement import arrange_data, create_sampling
 from workers.data.feed import Feed
 from workers.data.script_data import WorkerData, divide_data
 from workers.data.seeding import preserving_generators
+from workers.numerics.sampling import Sampling
 from workers.program import Program
 
 HISTORY = "muster_history"
@@ -54,16 +55,12 @@ class AdoptedScript:
     training: TrainingObjects
 
 
-def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
-    """Make the script the program that `call_build` returns in this process. Raises ProgramError if it is refused.
-
-    The conformance check's reference runs the script on the CPU, whatever device it selects.
-    """
-    if not is_reference:
-        choose_device(work.threads, kind=work.device, pins_threads=not work.legacy_numerics)
+def adopt_script(work: Work) -> AdoptedScript:
+    """Make the script the program that `call_build` returns in this process. Raises ProgramError if it is refused."""
+    choose_device(work.threads, kind=work.device, pins_threads=not work.legacy_numerics)
     adopt = prepare_adoption(work)
     last_worker = LastWorker(work, _run_to_training)
-    workspace, thread, world, call = _run_to_training(work, is_reference=is_reference)
+    workspace, thread, world, call = _run_to_training(work, is_reference=False)
     refuse_callbacks(call)
     training = TrainingObjects(call)
     cell = get_train_network(call.model).set_train()
@@ -76,10 +73,8 @@ def adopt_script(work: Work, *, is_reference: bool = False) -> AdoptedScript:
     epoch_steps = call.sink_size or data.batch_count
     work = _apply_call(work, data, epoch_steps * (call.arguments["epoch"] - call.arguments["initial_epoch"]))
     refuse_data_state(data.dataset, work.steps or 0, call.where)
-    read_batch = _create_reader(work, Program(splitter.network, lambda _: None, data.dataset))
-    split = splitter.split(_read_examples(read_batch), is_reference=is_reference)
-    if is_reference:
-        split.program.optimizer.keep_initial_state()  # type: ignore[attr-defined]
+    read_batch, sampling = _create_reader(work, Program(splitter.network, lambda _: None, data.dataset))
+    split = splitter.split(map(read_batch, _list_example_steps(sampling)))
     history = Parameter(np.zeros((HISTORY_STEPS, len(split.followed)), np.float32), HISTORY, requires_grad=False)
     program = replace(split.program, dataset=data.dataset, extra_state=[*split.program.extra_state, history])
     callbacks = CallbackLoop(call, thread, world, splitter.network, data, read_batch, work.seed)
@@ -100,7 +95,7 @@ def _run_to_training(
 ) -> tuple[Workspace, ScriptThread, World, TrainCall]:
     workspace = Workspace(work.code, original)
     thread = ScriptThread(work.elastic_script, workspace.folder)
-    world = World(work.shards, thread.name_caller, worker)
+    world = World(work.shards, thread.name_caller, thread.refuse, worker)
     guard_target(work.device, is_on_cpu=is_reference)
     intercept_training(thread)
     python_path = os.environ.get("PYTHONPATH", "")
@@ -126,8 +121,8 @@ def _apply_call(work: Work, data: WorkerData, steps: int) -> Work:
     )
 
 
-def _create_reader(work: Work, program: Program) -> Callable[[int], list[Tensor]]:
-    """Return a function that reads the batch of worker 0, given a step's index."""
+def _create_reader(work: Work, program: Program) -> tuple[Callable[[int], list[Tensor]], Sampling]:
+    """Return a function that reads the batch of worker 0, given a step's index, and the order of the samples."""
     with preserving_generators():
         program = arrange_data(with_samples(program), shuffle=work.shuffle, batch=work.shard_batch, seed=work.seed)
         feed = Feed(program.dataset, program, work.seed)
@@ -137,14 +132,12 @@ def _create_reader(work: Work, program: Program) -> Callable[[int], list[Tensor]
         with preserving_generators():
             return [Tensor(array) for array in feed.fetch(sampling.ids(index, 0), sampling.epoch_of(index)).arrays]
 
-    return read_batch
+    return read_batch, sampling
 
 
-def _read_examples(read_batch: Callable[[int], list[Tensor]]) -> list[list[Tensor]]:
-    """Return the first batch, and the second if it has the same shapes."""
-    first, second = map(read_batch, (0, 1))
-    has_equal_shapes = [each.shape for each in first] == [each.shape for each in second]
-    return [first, second if has_equal_shapes else first]
+def _list_example_steps(sampling: Sampling) -> list[int]:
+    """Return the indices of the first two steps, and of an epoch's last if its batches are smaller."""
+    return [0, 1] if len(sampling.list_ids_of_each_size()) == 1 else [0, 1, sampling.steps_per_epoch - 1]
 
 
 def _list_notes(work: Work, world: World, splitter: CellSplitter) -> Iterator[Reason]:

@@ -24,7 +24,6 @@ from workers.compute.elastic.comparison import (
     read_values,
     restoring,
     run_uncompiled,
-    write_values,
 )
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
@@ -36,7 +35,7 @@ from workers.program import BufferKind, Program
 
 SCALE_ATTRIBUTES = "scale_sense", "loss_scale", "sens"
 """Where training cells keep their loss scale. Another factor would only change what underflows."""
-Batches = Sequence[Sequence[Tensor]]
+Batch = Sequence[Tensor]
 cast = ops.Cast()
 
 
@@ -82,10 +81,11 @@ class CellSplitter:
         self.network = self._find_network()
         self._refuse_communication()
 
-    def split(self, batches: Batches, *, is_reference: bool = False) -> Split:
-        """Return the program, given two different micro-batches. Raises ProgramError if it would train otherwise."""
-        outputs, buffers = self._run_network(batches[0])
-        split = self._split_stock(outputs) if _is_stock(self._cell) else self._split_custom(outputs, batches)
+    def split(self, batches: Iterator[Batch]) -> Split:
+        """Return the program, given at least two micro-batches. Raises ProgramError if it would train otherwise."""
+        first = next(batches)
+        outputs, buffers = self._run_network(first)
+        split = self._split_stock(outputs) if _is_stock(self._cell) else self._split_custom(outputs, first, [*batches])
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -141,31 +141,30 @@ class CellSplitter:
         factor = reducer.factor if isinstance(reducer, Collective) else 1
         network = ScriptLoss(self.network, None if ratio == 1 else _create_reader(ratio, 1.0))
         hook = None if factor == 1 else _create_divider(_create_reader(1.0, factor), 1.0)
-        program = Program(network, _create_factory(optimizer, self.network), (), on_gradients=hook)
+        program = Program(network, lambda _: optimizer, (), on_gradients=hook)
         return Split(program, outputs)
 
-    def _split_custom(self, outputs: Any, batches: Batches) -> Split:
-        first, other = batches
-        has_equal_shapes = [each.shape for each in first] == [each.shape for each in other]
-        is_scalar = all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
-        other_outputs = outputs if has_equal_shapes or is_scalar else self._run_network(other)[0]
+    def _split_custom(self, outputs: Any, first: Batch, others: Sequence[Batch]) -> Split:
         stand_in = create_stand_in(self.network, self._weights, outputs, first).set_train()
         stand_in.set_grad(self.network.requires_grad)
         _replace_child(self._cell, self.network, stand_in)
         scale = _find_loss_scale(self._cell)
-        agreement = self._compare(CellComparison(self._cell, stand_in, other, other_outputs, _create_reader(scale, 1)))
+        last = others[-1]
+        keeps_shapes = _have_equal_shapes(first, last) or all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
+        last_outputs = outputs if keeps_shapes else self._run_network(last)[0]
+        agreement = self._compare(CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1)))
         update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_outputs(agreement.outputs)))
         collectives = self.list_collectives() if self._workers > 1 else []
         for collective in collectives:
             collective.scratch = update.scratch
-        columns = [batch[1:] for batch in (first, other if has_equal_shapes else first)]
+        columns = [first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:]]
         rules = CellRules(self._where, agreement, flatten_outputs(outputs), columns, self._workers, bool(collectives))
         update.muster_supervisor = UpdateSupervisor(update, rules)
         read_ratio = _create_reader(scale, loss_scale(update))
         is_scaled = isinstance(scale, Parameter) or read_ratio() != 1
         program = Program(
             ScriptLoss(self.network, read_ratio if is_scaled else None, sums_all=agreement.sums_all),
-            _create_factory(update, self.network),
+            lambda _: update,
             (),
             on_gradients=_create_divider(read_ratio, loss_scale(update)),
             extra_state=[scale] if isinstance(scale, Parameter) else [],
@@ -188,6 +187,10 @@ class CellSplitter:
         if isinstance(found, Reason):
             raise ProgramError(Reason.of("elastic_cell", where=self._where, name=name, why=found))
         return found
+
+
+def _have_equal_shapes(one: Batch, other: Batch) -> bool:
+    return [column.shape for column in one] == [column.shape for column in other]
 
 
 def _is_stock(cell: nn.Cell) -> bool:
@@ -265,27 +268,3 @@ def _create_divider(read: Callable[[], Any], factor: float) -> Callable[[tuple[T
         return apply(ops.partial(_divide, read() * factor), gradients)  # type: ignore[no-any-return]
 
     return divide
-
-
-def _create_factory(optimizer: nn.Optimizer, network: nn.Cell) -> "OptimizerFactory":
-    weights = set(map(id, network.get_parameters()))
-    return OptimizerFactory(optimizer, [item for item in optimizer.get_parameters() if id(item) not in weights])
-
-
-class OptimizerFactory:
-    """Returns the script's one optimizer. After `keep_initial_state`, each call gives it that state again."""
-
-    def __init__(self, optimizer: nn.Optimizer, state: Sequence[Parameter]) -> None:
-        self._optimizer = optimizer
-        self._state = state
-        self._initial: list[Any] | None = None
-
-    def keep_initial_state(self) -> None:
-        """The conformance check expects a new optimizer for each of its trials."""
-        self._initial = read_values(self._state)
-
-    def __call__(self, parameters: Sequence[Parameter]) -> nn.Optimizer:
-        """See Program.optimizer."""
-        if self._initial is not None:
-            write_values(self._state, self._initial)
-        return self._optimizer

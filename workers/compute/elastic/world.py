@@ -10,7 +10,6 @@ from typing import Any
 import mindspore as ms
 from mindspore import Tensor, nn, ops
 
-from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.elastic.cells import Scratch, flatten_outputs, sum_elements
 from workers.compute.internals.communication import ParallelMode, simulate_group
@@ -48,19 +47,11 @@ def _multiply(factor: float, value: Tensor) -> Tensor:
     return cast(value * factor, value.dtype)
 
 
-def _raise(why: Reason) -> None:
-    raise ProgramError(why)
-
-
 class World:
-    """Simulates `workers` workers for the rest of the process. `name_caller` names the script's present line."""
+    """Simulates `workers` workers for the rest of the process. See `ScriptThread` for the two functions."""
 
     def __init__(
-        self,
-        workers: int,
-        name_caller: Callable[[], Reason],
-        worker: int = 0,
-        refuse: Callable[[Reason], None] = _raise,
+        self, workers: int, name_caller: Callable[[], Reason], refuse: Callable[[Reason], None], worker: int = 0
     ) -> None:
         self.workers = workers
         self.collectives: list[Collective] = []
