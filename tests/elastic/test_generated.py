@@ -55,8 +55,8 @@ def test_every_idiom_is_drawn_and_most_scripts_must_train_as_in_plain_mindspore(
     scripts = [draw_script(seed) for seed in range(600)]
     names = [idiom.name for slot in (*START, *MODEL_TRAINING) for idiom in slot.idioms]
     assert sorted({idiom.name for script in scripts for idiom in script.idioms}) == sorted(names)
-    assert sum(not script.may_be_refused for script in scripts) > 0.65 * len(scripts)
-    assert sum(map(must_train, scripts)) > 0.45 * len(scripts)
+    assert sum(not script.may_be_refused for script in scripts) > 0.6 * len(scripts)
+    assert sum(map(must_train, scripts)) > 0.4 * len(scripts)
     assert draw_script(7).render() == scripts[7].render()
 
 

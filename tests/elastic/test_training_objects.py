@@ -60,9 +60,7 @@ def start(act, **held):
     training = TrainingObjects(SimpleNamespace(model=ms.Model(network), arguments={"train_dataset": data}))
     network(ms.ops.ones((1, 2)))
     reach = SimpleNamespace(**vars(script), network=network, samples=samples, crop=crop, view=samples.large[2:4])
-    training.begin(
-        SimpleNamespace(network=network, custom=[SimpleNamespace(act=act, reach=held or reach)])
-    )
+    training.begin(SimpleNamespace(network=network, custom=[SimpleNamespace(act=act, reach=held or reach)]))
     network(ms.ops.ones((1, 2)))
     return reach, training
 

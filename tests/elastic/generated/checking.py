@@ -31,14 +31,15 @@ class Verdict:
 def check_draw(seed, folder):
     script = draw_script(seed)
     try:
-        differences, details = compare_runs(script, folder)
+        differences, skips = compare_runs(script, folder)
     except LocalFailed as error:
         return judge_failure(script, error)
     except PlainFailed as error:
         return Verdict(seed, "wrong", "invalid script", str(error))
     if differences:
         return Verdict(seed, "wrong", "different results", "\n".join(differences))
-    return Verdict(seed, "agreed", "with plain MindSpore" if script.has_reference else "between elastic runs", details)
+    kind = "with plain MindSpore" if script.has_reference else "between elastic runs"
+    return Verdict(seed, "agreed", f"{kind}, conformance check skipped" if skips else kind, "\n".join(skips))
 
 
 def judge_failure(script, error):
@@ -54,16 +55,16 @@ def judge_failure(script, error):
 
 
 def compare_runs(script, folder):
-    """Return the differences of the first two runs that have any, and the outcomes of the conformance checks."""
+    """Return the differences of the first two runs that have any, and why conformance checks were skipped."""
     job = run_undisturbed(script, folder / "undisturbed")
     if script.has_reference and (differences := compare_with_plain(job, run_plain(script, folder / "plain"))):
-        return [f"one rank against plain MindSpore: {each}" for each in differences], ""
+        return [f"one rank against plain MindSpore: {each}" for each in differences], []
     kill = draw_kill(script)
     step = kill.find_step(job.result.steps)
     killed = run_killed(script, folder / "killed", kill, step)
     differences = [f"a kill at step {step} against one rank: {each}" for each in compare_jobs(killed, job)]
-    checks = [verdict.outcome for each in (job, killed) for verdict in each.result.conformance]
-    return differences, f"conformance: {', '.join(checks)}"
+    checks = *job.result.conformance, *killed.result.conformance
+    return differences, [check.text for check in checks if check.outcome != "passed"]
 
 
 def compare_with_plain(job, plain):
