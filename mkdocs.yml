@@ -133,6 +133,7 @@ nav:
           - decisions/bad-nodes.md
           - decisions/scripts.md
           - decisions/elastic.md
+          - decisions/overlay.md
           - decisions/hub.md
           - decisions/experts.md
           - decisions/rollouts.md

@@ -30,6 +30,7 @@ def create_folders(root):
     ms.save_checkpoint(ms.nn.Dense(2, 2, 0.5, 0.25), str(home / "last.ckpt"), append_dict={"epoch": 1})
     code = shutil.copytree(PROJECT, root / "a/b/code")
     (code / "linked").symlink_to(home / "linked")
+    (code / "uploaded.txt").touch(0o444)  # the workspace links to a read-only file
     return code, home
 
 
@@ -77,6 +78,7 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
     assert str(home / "all_jobs.txt") in notes["elastic_outside_repeated"]
     assert (home / "all_jobs.txt").read_text().split().count("14") == 2
     files = read_files(tmp_path)
+    assert (files["uploaded.txt"], (code / "uploaded.txt").read_bytes()) == (b"changed", b"")
     assert files[".parent-2/notes.txt"] == (plain / "a/notes.txt").read_bytes()
     saved = [name for name in sorted(files) if name.endswith(".ckpt")]
     assert saved == [f".parent/saved/{name}" for name in list_files(plain / "a/b/saved")]

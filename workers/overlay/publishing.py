@@ -20,11 +20,12 @@ def publish_changes(view: Overlay, since: float = math.inf, relocate: Relocation
     """Apply the changes, and return the earliest change time of the resulting files in nanoseconds, or 0.
 
     A later run of the same code passes the first run's result as `since`. The entries that have changed since then
-    stay as they are, so that run adds only what is missing, and replaces only what is stale on its own node.
+    stay as they are, so that run adds what is missing, replaces what is stale on its own node, and removes nothing.
     """
     publisher = _Publisher(view, since, relocate)
     publisher.write_entries()
-    publisher.remove_entries()
+    if since == math.inf:
+        publisher.remove_entries()
     return min(publisher.change_times, default=0)
 
 
@@ -49,7 +50,7 @@ class _Publisher:
     def remove_entries(self) -> None:
         """Remove only what the run has removed. Another process may have added files to a folder meanwhile."""
         for path in reversed(self._journal.list_paths(Event.REMOVED)):
-            if self._upper.has_entry(path) or self._relocate(path) != path or not self._is_stale(path):
+            if self._upper.has_entry(path) or self._relocate(path) != path or read_status(path) is None:
                 continue
             if path.is_symlink() or not path.is_dir():
                 path.unlink(missing_ok=True)

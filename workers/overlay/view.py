@@ -16,6 +16,8 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
+import safetensors
+
 from workers.common.errors import UnfitNode
 from workers.common.messages.reason import Reason
 from workers.kernels import build
@@ -100,10 +102,27 @@ class Overlay:
             raise UnfitNode(Reason.of("overlay_not_loaded", path=library._name, why=os.strerror(error)))
         self._is_installed = True
         sys.addaudithook(self._share_temporary_file)
+        self._stage_safetensors()
         # The kernel creates sockets, so their folder must be real. This path is short enough for a socket's address.
         (self.folder / "sockets").mkdir()
         sockets = f"/proc/{os.getpid()}/fd/{os.open(self.folder / 'sockets', os.O_PATH)}"
         multiprocessing.current_process()._config.setdefault("tempdir", sockets)  # type: ignore[attr-defined]
+
+    def _stage_safetensors(self) -> None:
+        """That package renames its file with a direct system call, which finds only real files."""
+        write = safetensors.serialize_file
+
+        def serialize_file(tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> None:
+            if self._mode == Mode.OFF:
+                write(tensors, filename, *args, **kwargs)
+                return
+            staged = self.folder / os.urandom(8).hex()
+            write(tensors, str(staged), *args, **kwargs)
+            shutil.move(staged, filename)
+
+        for name, module in list(sys.modules.items()):
+            if name.startswith("safetensors") and vars(module).get("serialize_file") is write:
+                vars(module)["serialize_file"] = serialize_file
 
     def _share_temporary_file(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook. A file or folder with a unique name harms no other run, and other programs may need it."""

@@ -46,6 +46,8 @@ class Reporting(train.Callback):
 if os.environ.get("RANK_ID", "0") == "0":
     prepare_records(str(HOME / "data.mindrecord"))
     Path("linked/earlier.txt").unlink()
+Path("uploaded.txt").chmod(0o644)
+Path("uploaded.txt").write_text("changed")
 os.system(f"rm -rf {OUT}")
 OUT.mkdir()
 log = (OUT / "train.log").open("w")

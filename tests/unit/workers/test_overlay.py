@@ -138,6 +138,8 @@ view.enter()
 import multiprocessing, sqlite3, tempfile
 with sqlite3.connect(OUT / "b/index.db") as database:  # a library that is loaded in the view
     database.execute("create table samples (id)")
+import numpy, safetensors.numpy
+safetensors.numpy.save_file({{"weight": numpy.ones(1)}}, OUT / "b/weights")
 assert ctypes.CDLL(None).unlink(bytes(OUT / "a/x")) == 0
 assert os.system("rm escape/y") == 0
 subprocess.run(["rm", "-r", OUT / "a/sub"], env={{}}, check=True)
@@ -149,7 +151,7 @@ with tempfile.TemporaryDirectory() as folder:
     import socket; socket.socket(socket.AF_UNIX).bind(folder + "/socket")
 print(sorted(str(path.relative_to(OUT)) for path in OUT.rglob("*")), file=open("/dev/stdout", "w"))
 """
-    assert run_code(tmp_path / "run", out, code) == ["['a', 'b', 'b/index.db']"]
+    assert run_code(tmp_path / "run", out, code) == ["['a', 'b', 'b/index.db', 'b/weights']"]
     assert describe_tree(out) == before
 
 

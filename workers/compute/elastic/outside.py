@@ -46,8 +46,7 @@ class OutsideFiles:
         self._code = Path(work.code).resolve()
         self._workspace = workspace
         storage = open_job_storage(work.storage)
-        shared = [Path.cwd(), find_cache_root(), *([Path(work.storage)] if work.storage.startswith("/") else [])]
-        self.view = Overlay(folder, shared, parent)
+        self.view = Overlay(folder, _list_shared(work, self._code), parent)
         self._first_run = FirstRun(storage, work.replay_of or work.job)
         self._logs = OutsideLogs(storage, work.job)
         self._notes: list[Reason] = []
@@ -90,7 +89,8 @@ class OutsideFiles:
 
     def take_notes(self) -> list[Reason]:
         """Return and forget the warnings."""
-        notes, self._notes = self._notes, []
+        notes = self._notes
+        self._notes = []
         return notes
 
     @property
@@ -164,7 +164,7 @@ class OutsideFiles:
             local.is_busy = False
 
     def _prepare_change(self, path: Path, flags: int) -> None:
-        if any(map(path.is_relative_to, (*self.view.shared, "/proc", "/sys"))) or path.is_char_device():
+        if any(map(path.is_relative_to, (*self.view.shared, Path("/proc"), Path("/sys")))) or path.is_char_device():
             return
         self._first_run.keep_file(path)
         if NUMBERED_CHECKPOINT.search(path.name):
@@ -176,6 +176,15 @@ class OutsideFiles:
             self._owned.add(path)
         if flags & os.O_APPEND:
             self._logs.add_log(path, is_owned=path in self._owned)
+
+
+def _list_shared(work: Work, code: Path) -> Iterator[Path]:
+    """Yield Muster's own folders. A host unpacks the job's code and data in its rank's scratch folder."""
+    scratch = Path.cwd()
+    yield from (each for each in scratch.iterdir() if each != code) if code.parent == scratch else [scratch]
+    yield find_cache_root()
+    if work.storage.startswith("/"):
+        yield Path(work.storage)
 
 
 def _resolve(name: Any, folder: int) -> Path:
