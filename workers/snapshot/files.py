@@ -6,7 +6,9 @@ script reads its own earlier output.
 """
 
 import contextlib
+import fcntl
 import filecmp
+import gzip
 import json
 import os
 import re
@@ -20,9 +22,10 @@ from typing import Any
 
 import msgspec
 
+from workers.snapshot.continuing import continue_archive, continue_handlers, locate_stream
 from workers.snapshot.names import FirstValues
 from workers.snapshot.nodes import is_open
-from workers.snapshot.streams import OPEN_STREAMS
+from workers.snapshot.streams import ARCHIVE_TYPES, OPEN_STREAMS
 
 MAX_COPY_BYTES = 256 << 20
 RETAINED_SNAPSHOTS = 3
@@ -43,6 +46,8 @@ class Version(msgspec.Struct, frozen=True):
     retained: str = ""
     """The name of the retained content; empty if the file was too large to copy."""
     is_link: bool = False
+    position: int | None = None
+    """The offset of the script's stream, unless that is at the end."""
 
 
 class FileTracker:
@@ -164,7 +169,8 @@ class FileTracker:
     def capture(self, streams: Iterable[Any], *, is_permanent: bool) -> tuple[Version, ...]:
         """Retain the current version of each written file. `streams`: files that the script holds open."""
         with self.suspended():
-            for path, stream in self._open_files(streams):
+            opened = self._open_files(streams)
+            for path, stream in opened:
                 stream.flush()
                 self._written.setdefault(path, False)
             for path, is_renamed in list(self._written.items()):
@@ -178,13 +184,17 @@ class FileTracker:
                     self._versions[path] = self._retain(path, stamp, is_renamed)
             self._dirty.clear()
             self._prune(is_permanent)
-        return tuple(self._versions.values())
+        versions = self._versions.copy()
+        for path, stream in opened:
+            if path in versions:
+                versions[path] = _describe_stream(versions[path], stream)
+        return tuple(versions.values())
 
     def _open_files(self, streams: Iterable[Any]) -> list[tuple[str, Any]]:
         # A library may hide its file from the object graph.
         hidden = [each for each in OPEN_STREAMS.list_recorded() if self._resolve(each.name) in self._opened]
         writable = [each for each in (*streams, *hidden) if is_open(each) and each.writable()]
-        return [(path, each) for each in writable if (path := self._resolve(getattr(each, "name", None)))]
+        return [(path, each) for each in writable if (path := self._resolve(_name_file(each)))]
 
     def _retain(self, path: str, stamp: tuple[int, int], is_renamed: bool) -> Version:
         name = uuid.uuid4().hex
@@ -244,7 +254,8 @@ class FileTracker:
             self._discard_newer()
             for path, stream in opened:
                 if path in self._versions:
-                    stream.seek(0, os.SEEK_END)
+                    _continue_stream(stream, self._versions[path])
+            continue_handlers(self._versions.__contains__)
 
     def _restore_file(self, version: Version) -> None:
         path = Path(version.path)
@@ -266,6 +277,39 @@ class FileTracker:
             if is_newer and path.startswith(self._workdir) and path in self._stale:
                 del self._stale[path]
                 Path(path).unlink(missing_ok=True)
+
+
+def _find_archive(stream: Any) -> Any:
+    """Return the compressing stream that this one is or wraps, or None."""
+    binary = getattr(stream, "buffer", stream)
+    return binary if isinstance(binary, ARCHIVE_TYPES) else None
+
+
+def _name_file(stream: Any) -> Any:
+    """The streams of bz2 and lzma have no name."""
+    return getattr(stream, "name", None) or (_find_archive(stream) and locate_stream(stream))
+
+
+def _describe_stream(version: Version, stream: Any) -> Version:
+    """Add what an open stream needs to continue. Other formats than gzip keep data in memory, so their file is lost."""
+    if (archive := _find_archive(stream)) is not None:
+        return version if isinstance(archive, gzip.GzipFile) else Version(version.path, version.size)
+    with contextlib.suppress(OSError):  # not seekable
+        position = os.lseek(stream.fileno(), 0, os.SEEK_CUR)
+        # The offset of an appending stream does not affect its writes.
+        if position < version.size and not fcntl.fcntl(stream.fileno(), fcntl.F_GETFL) & os.O_APPEND:
+            return msgspec.structs.replace(version, position=position)
+    return version
+
+
+def _continue_stream(stream: Any, version: Version) -> None:
+    if (archive := _find_archive(stream)) is not None:
+        os.lseek(archive.fileno(), 0, os.SEEK_END)
+        continue_archive(archive)
+    elif version.position is None:
+        stream.seek(0, os.SEEK_END)
+    else:
+        stream.seek(version.position)
 
 
 def _put_back(source: Path, version: Version) -> None:

@@ -1,19 +1,16 @@
 """The files that an elastic script keeps open, which must continue when another rank's contents replace theirs."""
 
-import gzip
 import io
-import logging
 import os
 import sys
 import weakref
-import zlib
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from workers.data.descriptors import list_child_writers, list_own_writers
-from workers.data.file_tree import read_chunks
+from workers.snapshot.continuing import continue_archive, continue_handlers, locate_stream
 from workers.snapshot.nodes import is_open
 from workers.snapshot.streams import (
     ARCHIVE_TYPES,
@@ -26,7 +23,6 @@ from workers.snapshot.streams import (
 
 EVENT_WRITERS = "SummaryWriter", "LogWriter"
 """TensorBoard's and VisualDL's writers, whose threads keep records for minutes."""
-GZIP_WINDOW = 16 + zlib.MAX_WBITS
 
 
 class OpenFiles:
@@ -67,15 +63,12 @@ class OpenFiles:
         for each in list_own_writers():
             if each.path in rewritten or self._name(each.path) in positions:
                 os.lseek(each.number, positions.get(self._name(each.path), each.path.stat().st_size), os.SEEK_SET)
-        unopened = (each for each in list_handlers() if isinstance(each, logging.FileHandler) and each.stream is None)
-        for handler in unopened:
-            if self._name(Path(handler.baseFilename)) in positions:
-                handler.mode = "a"  # with `delay`, its first record would empty the file
+        continue_handlers(lambda path: self._name(Path(path)) in positions)
         streams = find_streams(self._objects) if rewritten else []
         broken = {*_list_unknown_writers([*streams, *OPEN_STREAMS.list_recorded()])}
         for stream in streams:
-            path = _locate(stream)
-            if isinstance(stream, ARCHIVE_TYPES) and path in rewritten and not _resume_archive(stream, path):
+            path = locate_stream(stream)
+            if isinstance(stream, ARCHIVE_TYPES) and path in rewritten and not continue_archive(stream):
                 broken.add(path)
         return sorted(path.name for path in broken.intersection(rewritten))
 
@@ -87,50 +80,11 @@ class OpenFiles:
 def _list_unknown_writers(streams: Iterable[Any]) -> Iterable[Path]:
     """Yield the files of native code that may keep a part in memory, as HDF5 does, and of children with own offsets."""
     own = list_own_writers()
-    known = set(map(_locate, streams))
+    known = set(map(locate_stream, streams))
     has_random_access = (each for each in own if each.flags & (os.O_ACCMODE | os.O_APPEND) == os.O_RDWR)
     yield from {each.path for each in has_random_access} - known
     inherited = {each.path for each in own}
     yield from {each.path for each in list_child_writers() if not each.flags & os.O_APPEND} - inherited
-
-
-def _locate(stream: Any) -> Path:
-    """Return the file behind a stream, or an empty path."""
-    file = getattr(stream, "fp", None) or getattr(stream, "fileobj", None) or stream
-    with suppress(AttributeError, OSError, ValueError):
-        return Path(f"/proc/self/fd/{file.fileno()}").readlink()
-    return Path()
-
-
-def _resume_archive(stream: Any, path: Path) -> bool:
-    """Continue the last member of a gzip file, which ends at a flush. Return False for any other format."""
-    if not isinstance(stream, gzip.GzipFile):
-        return False
-    try:
-        state = _measure_open_member(path)
-    except zlib.error:
-        return False
-    if state is None:
-        return False
-    vars(stream)["crc"], vars(stream)["size"] = state
-    vars(stream)["compress"] = zlib.compressobj(zlib.Z_BEST_COMPRESSION, wbits=-zlib.MAX_WBITS)  # with no old window
-    return True
-
-
-def _measure_open_member(path: Path) -> tuple[int, int] | None:
-    """Return the checksum and the size of the data in a gzip file's last member, or None if it is closed."""
-    state = None
-    with path.open("rb") as file:
-        for chunk in read_chunks(file, path.stat().st_size):
-            rest = chunk
-            while rest:
-                if state is None:
-                    member = zlib.decompressobj(GZIP_WINDOW)
-                    state = 0, 0
-                data = member.decompress(rest)
-                state = None if member.eof else (zlib.crc32(data, state[0]), state[1] + len(data))
-                rest = member.unused_data
-    return state
 
 
 def reduce_stream(item: Any) -> Any:
@@ -143,7 +97,7 @@ def reduce_stream(item: Any) -> Any:
     encoding = getattr(item, "encoding", None)
     if not is_open(item):
         return _reopen_stream, (os.devnull, "a", encoding, None)
-    path = _locate(item)
+    path = locate_stream(item)
     if not path.is_file():
         return NotImplemented
     return _reopen_stream, (str(path), "a+" if "a" in buffer.mode else "r+", encoding, buffer.tell())
