@@ -3,7 +3,10 @@
 import os
 import shutil
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 
+import msgspec
 import pytest
 
 from service.control.lifecycle.retention import Rule
@@ -19,6 +22,7 @@ from service.store.references import ReferenceStore
 from tests.builders import DIGEST, NOW
 from tests.control_plane.installation import Installation, build_weights
 from tests.control_plane.storage_machine import Machine
+from tests.fakes.world import FakeHost
 from tests.s3_server import run_moto
 from tests.sampling import draw_seeds
 from tests.unit.workers.test_streaming import flip_last_bit
@@ -28,7 +32,9 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.loading import Loaded
 from workers.common.storage.verifying import find
 from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
+from workers.common.storage.workspace_versions import VersionWriter
 from workers.common.wire.reports import Record
+from workers.data.file_tree import hash_chunks
 
 pytestmark = pytest.mark.slow
 
@@ -283,6 +289,59 @@ def test_a_script_waits_for_the_base_of_its_workspace(service, monkeypatch, has_
     bring_back()
     await_phase(service, "RUNNING")
     assert "files/own.ckpt" in workspace.start_generation(9)
+
+
+def pause_elastic_script(service, monkeypatch, *, has_versions):
+    """Return the newest checkpoint, and the key of its copy of the script's log."""
+    workspace = StoredWorkspace(service.storage, "job")
+    digest = hash_chunks([b"log"])
+    entry = WorkspaceEntry("file", size=3, digest=digest, target=workspace.name_blob(1, 0, 1, digest))
+    index = {"files/train.log": entry}
+    if has_versions:
+        attach = partial(VersionWriter(workspace).write, index)
+        monkeypatch.setattr("tests.control_plane.installation.Save", partial(Save, attach=attach))
+    script = {"name": "job", "bundle": DIGEST, "script": "train.py", "elastic": True, "checkpoint": {"every_steps": 2}}
+    start_host = FakeHost.__init__
+
+    def start_with_steps(host, *args, **kwargs):  # only a real rank learns the length from the script
+        start_host(host, *args, **kwargs)
+        host.order = replace(host.order, work=msgspec.structs.replace(host.order.work, steps=40))
+
+    monkeypatch.setattr(FakeHost, "__init__", start_with_steps)
+    service.back.requests.submit("job", JobSpec.model_validate(script), service.now)
+    service.storage.put(entry.target, b"log")
+    workspace.start_generation(1, index)
+    service.advance_until(lambda: read_job(service).step >= 10)
+    service.back.requests.pause("job", True, service.now)
+    await_phase(service, "WAITING")
+    service.back.requests.pause("job", False, service.now)
+    newest = find(service.storage, "job", None)
+    return newest, newest.manifest["pieces"][-1]["key"] if has_versions else entry.target
+
+
+@pytest.mark.parametrize("remedy", ["copy", "forget"])
+def test_an_elastic_script_waits_for_the_files_of_its_checkpoint(service, monkeypatch, remedy):
+    newest, log = pause_elastic_script(service, monkeypatch, has_versions=True)
+    steps = list_stored(service)
+    copies = [key for key in service.storage.list("jobs/job/saves") if "/file-" in key]
+    assert len(copies) == len(steps) < 5, "retention deletes the copies with their checkpoints"
+    bring_back = take_away(service, log)
+    assert log in await_reason(service, "checkpoints_missing")
+    if remedy == "copy":
+        bring_back()
+    else:
+        reconcile(service.settings, service.now, forgets_missing=True)
+    await_phase(service, "RUNNING")
+    assert list_starts(service) == [0, newest.step if remedy == "copy" else steps[-2]]
+
+
+@pytest.mark.parametrize("loss", ["folder", "blob"])
+def test_an_elastic_script_of_the_last_release_waits_for_its_workspace(service, monkeypatch, loss):
+    _, blob = pause_elastic_script(service, monkeypatch, has_versions=False)
+    bring_back = take_away(service, blob if loss == "blob" else lineage.workspace_folder("job"))
+    await_reason(service, "job_folder_missing")
+    bring_back()
+    await_phase(service, "RUNNING")
 
 
 def test_a_script_that_is_rerun_starts_and_marks_no_checkpoint(service, monkeypatch):

@@ -4,6 +4,8 @@ import gzip
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from mindspore.train.summary_pb2 import Event
@@ -15,6 +17,7 @@ from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage import lineage
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
+from workers.common.wire.protocol import Plan
 from workers.local import LocalFailed, LocalRun
 
 pytestmark = pytest.mark.mindspore
@@ -59,12 +62,18 @@ def start(scratch, epochs=5, ranks=1, generation=1, **fields):
     return run
 
 
-def finish(run, generation=1, hosts=None):
-    """Return the notes of the last rank, by code."""
+@contextmanager
+def closing_run(run):
     try:
-        run.wait_all(("finished",), generation, hosts)
+        yield
     finally:
         run.end()
+
+
+def finish(run, generation=1, hosts=None):
+    """Return the notes of the last rank, by code."""
+    with closing_run(run):
+        run.wait_all(("finished",), generation, hosts)
     notes = (each for each in run.ranks[-1].records if each.kind == "note")
     return {kind_of(Reason(each.name, each.name_parts)): each.name for each in notes}
 
@@ -116,6 +125,34 @@ def test_a_resumed_clone_continues_the_files_and_the_callbacks(tmp_path, plain, 
         lineage.branch(storage, find(storage, source, step), target)
         lineage.abandon(storage, source)
     finish(start(tmp_path))
+    assert decode(read_files(tmp_path)) == plain
+
+
+@pytest.mark.sample(1, group="elastic runs")
+def test_a_job_that_stops_without_its_leader_saves_the_latest_upload(tmp_path, plain, monkeypatch):
+    run = crash_leader(tmp_path)
+    with closing_run(run), monkeypatch.context() as patch:
+        patch.setattr("workers.local.Plan", partial(Plan, is_closing=True))
+        run.send_plan(2, [1])
+        run.wait_all(("stopped",), 2, [1])
+    FolderStorage(tmp_path / "storage").delete_tree(lineage.workspace_folder("local"))
+    run = start(tmp_path, generation=3)
+    finish(run, 3)
+    assert run.ranks[0].report.restored.step == 14
+    assert decode(read_files(tmp_path)) == plain
+
+
+@pytest.mark.sample(1, group="elastic runs")
+def test_a_leader_that_leaves_passes_on_its_files(tmp_path, plain):
+    (tmp_path / "hold").touch()
+    run = start(tmp_path, ranks=2)
+    with closing_run(run):
+        eventually((tmp_path / "held").exists, 120)
+        run.send_plan(2, [1], leaving=[0])
+        (tmp_path / "hold").unlink()
+        run.wait_all(("stopped",), 2, [0])
+        run.wait_all(("finished",), 2, [1])
+    assert run.ranks[1].report.entered < 20
     assert decode(read_files(tmp_path)) == plain
 
 

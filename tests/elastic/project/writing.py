@@ -1,6 +1,6 @@
 """A script that writes its results in every usual way. Arguments: the number of epochs, and optionally a folder.
 
-If the folder has a file `crash`, the process kills itself at step 14. If it has `noise`, the callback counts wrongly.
+A file `crash`, `hold` or `error` in the folder disturbs step 14. With `noise`, the callback counts wrongly.
 """
 
 import atexit
@@ -49,6 +49,9 @@ class Writing(train.Callback):
         if step == 14 and (FAULTS / "crash").exists():
             (FAULTS / "crash").unlink()
             os.kill(os.getpid(), signal.SIGKILL)
+        while step == 14 and (FAULTS / "hold").exists():
+            (FAULTS / "held").touch()
+            time.sleep(0.05)
         if step == 14 and (FAULTS / "error").exists():
             raise ValueError("on purpose")
         if step > 8 and (FAULTS / "noise").exists():

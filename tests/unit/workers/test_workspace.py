@@ -1,7 +1,12 @@
 """A script's working directory on an object store: node loss, merging, fencing, export and migration."""
 
+import bz2
+import gzip
+import json
 import os
 import shutil
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,11 +14,16 @@ from tests.unit.workers.flaky_store import store  # noqa: F401
 from workers.common.errors import CorruptFile, StorageUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.packing import pack
+from workers.common.storage import lineage
+from workers.common.storage.backends import open_storage
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
 from workers.common.storage.workspace import StoredWorkspace
+from workers.common.storage.workspace_versions import STARTUP_FILE, VersionWriter, read_version, return_to_version
 from workers.data import mirror
 from workers.data.mirror import Mirror
 from workers.data.outputs import copy_workspace, is_workspace_file, list_output_files
+from workers.host.gateway import Gateway
 from workers.host.process import folder_of, marks_below
 from workers.host.rank_host import _locate_workspace, clear
 from workers.snapshot.files import FileTracker
@@ -192,3 +202,98 @@ def test_the_last_host_of_a_node_removes_its_copy(tmp_path, monkeypatch):
     assert workspace.exists()
     clear("hjob-h2", hosts[1])
     assert not [*tmp_path.rglob("file")]
+
+
+def save_version(storage, index, step):
+    pieces = VersionWriter(StoredWorkspace(storage, "j")).write(index, step, 1)
+    body = {"kind": "checkpoint", "job": "j", "step": step, "generation": 1, "head": {}, "pieces": pieces}
+    return lineage.publish(storage, "j", body)
+
+
+def test_checkpoints_keep_their_versions_and_nothing_else_accumulates(store, start):
+    storage = store.client
+    node = start("a", 1)
+    write(node.files, {"dataset": "constant"})
+    (node.files.parent / STARTUP_FILE).write_text(
+        json.dumps({"files/dataset": (node.files / "dataset").stat().st_mtime_ns})
+    )
+    counts = []
+    for step in range(1, 5):
+        write(node.files, {"log": f"step {step}"})
+        node.upload()
+        index = node.hold_index()
+        write(node.files, {"log": f"after step {step}"})
+        node.upload()  # while the saver's thread has yet to copy
+        if (number := save_version(storage, index, step)) > 2:
+            lineage.retire(storage, "j", number - 2)
+        counts.append(sum("/lineage/" not in key for key in storage.list("jobs/j")))
+    assert counts[1] == counts[2] == counts[3]
+    assert len(storage.list(lineage.frozen_folder("j"))) == 1
+
+    return_to_version(StoredWorkspace(storage, "j"), read_version(storage, find(storage, "j", 3)), 2, 0)
+    lineage.retire(storage, "j", 3)
+    assert export(storage) == {"dataset": "constant", "log": "step 3"}
+
+
+def test_an_isolated_job_writes_and_restores_a_version_through_its_gateway(tmp_path):
+    work = SimpleNamespace(job="j", code="0" * 64, data={}, replay_of=None, script=())
+    own = FolderStorage(tmp_path / "storage")
+    with closing(Gateway(own, work, tmp_path / "socket")) as gateway:
+        stored = StoredWorkspace(open_storage(gateway.root), "j")
+        node = Mirror(stored, tmp_path / "node", 1)
+        node.take_over({}, 0)
+        write(node.files, {"log": "step 1", "empty": ""})
+        node.upload()
+        save_version(stored.storage, node.hold_index(), 1)
+        own.delete_tree(lineage.workspace_folder("j"))
+        return_to_version(stored, read_version(stored.storage, find(stored.storage, "j", 1)), 2, 0)
+    assert export(own) == {"log": "step 1", "empty": ""}
+
+
+def test_a_workspace_that_the_storage_has_lost_is_uploaded_again_for_a_checkpoint(store, start):
+    first = start("a", 1)
+    write(first.files, {"old": "1"})
+    (first.files / "config.py").unlink()
+    first.upload()
+    second = start("b", 2)
+    write(second.files, {"new": "2"})
+    second.upload()
+    store.client.delete_tree(lineage.workspace_folder("j"))
+    save_version(store.client, second.hold_index(), 1)
+    assert read(start("c", 3).files) == read(second.files)
+
+
+@pytest.mark.parametrize(
+    ("opener", "mode"),
+    [(open, "w"), (open, "a+"), (open, "w+"), (gzip.open, "wt"), (gzip.open, "at"), (bz2.open, "wt")],
+)
+def test_a_plain_scripts_open_log_continues_or_is_reported_as_lost(tmp_path, opener, mode):
+    path = tmp_path / "files/log"
+    path.parent.mkdir()
+    with opener(path, mode) as log:
+        log.write("start\nstep 1\n")
+        versions = FileTracker(path.parent, tmp_path / "resume", 0).capture([log], is_permanent=False)
+        log.write("discarded\n")
+    with opener(path, mode) as log:
+        log.write("start\n")
+        files = FileTracker(path.parent, tmp_path / "resume", 0)
+        assert files.find_lost(versions) == ("log" if opener is bz2.open else "")
+        if opener is bz2.open:
+            return
+        files.restore(versions, [log])
+        log.write("start of step 2\n")
+    with opener(path, "rt") as log:
+        assert log.read() == "start\nstep 1\nstart of step 2\n"
+
+
+def test_a_plain_script_continues_at_its_offset(tmp_path):
+    path = tmp_path / "files/status"
+    path.parent.mkdir()
+    with path.open("w+") as status:
+        status.write("step 1")
+        status.seek(0)
+        versions = FileTracker(path.parent, tmp_path / "resume", 0).capture([status], is_permanent=False)
+    with path.open("w+") as status:
+        FileTracker(path.parent, tmp_path / "resume", 0).restore(versions, [status])
+        status.write("step 2")
+    assert path.read_text() == "step 2"

@@ -4,7 +4,6 @@ from collections.abc import Callable, Container, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from itertools import filterfalse
 
 import numpy as np
 
@@ -110,7 +109,7 @@ def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]
         if storage.is_remote and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
             _load_in_parallel(storage, checkpoint, targets)
             return
-        for piece in filterfalse(is_workspace_piece, pieces):
+        for piece in pieces:
             with reporting_damage(storage, checkpoint, piece):
                 _load_piece(storage, piece, targets)
 

@@ -51,10 +51,10 @@ class DirectWriter:
                 self._write(plugin, packed)
 
     def _choose_name(self, name: str) -> str:
-        """Names differ only by host and second, so an earlier leader's file may have this one, and would be emptied."""
-        while FILE_TIME.search(name) and Path(self._base_dir, name).exists():
-            name = FILE_TIME.sub(lambda second: str(int(second[0]) + 1), name)
-        return name
+        """Date a file after those of earlier leaders. Readers sort by that time, and an equal name would empty one."""
+        found = (FILE_TIME.search(path.name) for path in Path(self._base_dir).glob(f"*_{name.rpartition('_')[2]}"))
+        earliest = max((int(each[0]) + 1 for each in found if each), default=0)
+        return FILE_TIME.sub(lambda second: str(max(int(second[0]), earliest)), name)
 
     def flush(self) -> None:
         """Complete the writes so far."""
