@@ -4,6 +4,7 @@ Each random operator gets a counter-based generator that reads the job's keys fr
 twice, for the loss and for the gradient, gets the same numbers twice.
 """
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from inspect import signature
@@ -63,6 +64,13 @@ class ReplayingUniform(Replaying, HashUniform):
 
 class ReplayingNormal(Replaying, HashNormal):
     """Serves the operator for normal numbers."""
+
+    draw_uniform = HashUniform.construct
+
+    def construct(self, shape: tuple[int, ...]) -> Tensor:
+        """See HashNormal.construct, whose `super()` the compiler cannot resolve in a subclass."""
+        length = ops.sqrt(-2.0 * ops.log(1.0 - self.draw_uniform(shape)))
+        return length * ops.cos(2.0 * math.pi * self.draw_uniform(shape))
 
 
 class Operator(nn.Cell):  # type: ignore[misc]

@@ -8,7 +8,6 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import count
 from typing import Any
 
 import mindspore as ms
@@ -61,7 +60,7 @@ class Group:
     def __init__(self, workers: int) -> None:
         self.workers = workers
         self._operations: dict[int, str] = {}
-        self._numbers = count()
+        self._reducers: list[Exchange] = []
         self._calls: Counter[tuple[int, int, int]] | None = None
         self._given: dict[Place, Array] = {}
         self._collected: dict[Place, Array] = {}
@@ -77,8 +76,8 @@ class Group:
             kind.__new__ = lambda _, *args, create=create, **kwargs: create(*args, **kwargs)
 
     def average_unless_reduced(self, cell: nn.Cell, weights: Sequence[Parameter]) -> None:
-        """Average the gradients of a training cell that has no collective, as the job declares."""
-        if self.workers > 1 and not any(isinstance(each, Exchange) for _, each in cell.cells_and_names()):
+        """Average the gradients of a training cell that has no gradient reducer, as the job declares."""
+        if self.workers > 1 and not any(each in self._reducers for _, each in cell.cells_and_names()):
             for weight in weights:
                 if weight.requires_grad:
                     weight.register_hook(_create_hook(self._create(ops.ReduceOp.SUM, 1 / self.workers)))
@@ -109,10 +108,11 @@ class Group:
         self, parameters: Any, mean: bool | None = None, degree: int | None = None, *_: Any, **__: Any
     ) -> Exchange:
         is_mean = ms.get_auto_parallel_context("gradients_mean") if mean is None else mean
-        return self._create(ops.ReduceOp.SUM, 1 / (degree or self.workers) if is_mean else 1.0)
+        self._reducers.append(self._create(ops.ReduceOp.SUM, 1 / (degree or self.workers) if is_mean else 1.0))
+        return self._reducers[-1]
 
     def _create(self, operation: str, factor: float = 1.0) -> Exchange:
-        number = next(self._numbers)
+        number = len(self._operations)
         self._operations[number] = operation
         return Exchange(self._operator, number, factor)
 
