@@ -59,3 +59,32 @@ def test_no_further_gradients_are_needed_once_the_layout_has_a_verdict(tmp_path,
     assert needs_all_gradients()
     recordings.put_verdict(storage, work.job, recordings.skip(recordings.name_layout(Layout()), "a test"))
     assert not needs_all_gradients()
+
+
+def test_a_script_is_recorded_again_if_release_0_6_0_has_recorded_its_passes(tmp_path, monkeypatch):
+    spec = {"script": ["train.py"], "elastic": True, "conformance": "on"}
+    work = work_of(validate(spec), ROOT / "tests" / "conformance" / "script", 0, str(tmp_path))
+    storage = FolderStorage(tmp_path)
+    old = recordings.RankRecording([], [recordings.StepRecord(0, [], [])])
+    recordings.put_rank_recording(storage, recordings.locate_recording(work.job, Layout(), 1), 0, old, [])
+    checked = []
+
+    def run_reference(work, recording, parts):
+        checked.append(recording)
+        return recordings.skip(recordings.name_layout(Layout()), "a test")
+
+    script = recordings.ScriptRecording(5, 9, 9, True, [[]], [{}], {})
+    recorder = SimpleNamespace(
+        finish=lambda: recordings.RankRecording([], [], script=script), file=recordings.WeightsFile()
+    )
+    monkeypatch.setattr(checker, "check_recording", run_reference)
+    monkeypatch.setattr(checker, "ScriptRecorder", lambda *arguments, has_state: recorder)
+    mesh = SimpleNamespace(mesh_position=0, layout=Layout())
+    check = checker.Checker(work, None, storage, lambda text: None)
+    check.enter(
+        SimpleNamespace(model=SimpleNamespace(mesh=mesh), locate_rank=lambda: (0, 1)), 2, range(1), is_restart=True
+    )
+    check.flush(lambda: None)
+    check.conclude(lambda: None)
+    assert checked == [recordings.locate_recording(work.job, Layout(), 2)]
+    assert recordings.list_recordings(storage, work.job) == []

@@ -63,6 +63,13 @@ def test_callbacks_reach_nothing_from_the_reference_and_the_output_names_what_wa
     assert (tmp_path / "epochs").read_text() == 6 * "epoch\n"
 
 
+@pytest.mark.sample(1, group="correct script")
+def test_a_script_that_depends_on_the_time_gets_a_warning_instead_of_a_failure(tmp_path):
+    verdict = check(tmp_path, "clock", project=SCRIPT)
+    assert verdict.outcome == "skipped"
+    assert "conformance_script_varies" in kinds_in(verdict.reason)
+
+
 def count_connections(server):
     server.setblocking(False)
     count = 0
@@ -74,7 +81,7 @@ def count_connections(server):
         return count
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, group="correct script")
 @pytest.mark.parametrize(
     ("options", "workers"),
     [
@@ -91,7 +98,7 @@ def test_a_correct_script_passes(tmp_path, options, workers):
     assert_complete(check(tmp_path, options, workers=workers))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, group="correct script")
 def test_a_check_that_begins_after_a_kill_runs_on_the_recorded_state(tmp_path):
     options = "--mode pynative --network dropout --shuffle --callbacks"
     [verdict] = run_with_crash(tmp_path, options, survives=True, conformance="on").report.result.conformance

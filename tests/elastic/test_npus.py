@@ -6,6 +6,7 @@ import pytest
 
 from tests.cann.node import create_node
 from tests.elastic.runs import read_files, run_with_crash, train_elastic
+from tests.messages import has_code
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
 
@@ -17,7 +18,10 @@ def test_a_script_with_sink_mode_and_dropout_survives_a_kill_and_repeats_no_step
     fields = {"resources": {"npu": 1}, "environment": node.variables}
     options = f"--device Ascend --mode {mode} {variant} --network dropout --shuffle --sink-size 13 --epochs 2"
     options += " --callbacks checkpoint Recording"
-    expected = train_elastic(tmp_path / "alone", options, workers=2, **fields).result
+    expected = train_elastic(tmp_path / "alone", options, workers=2, conformance="on", **fields).result
+    [verdict] = expected.conformance
+    losses = "1" if mode == "graph" else "16"
+    assert has_code(verdict.text, "conformance_passed_script", last="16", losses=losses), verdict.text
     rank = run_with_crash(tmp_path, options, survives=True, **fields)
     assert (rank.report.entered, rank.report.result.steps) == (13, 26)
     assert rank.report.result.weights_sha256 == expected.weights_sha256

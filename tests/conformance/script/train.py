@@ -3,6 +3,7 @@
 import importlib
 import socket
 import sys
+import time
 from pathlib import Path
 
 import mindspore as ms
@@ -76,7 +77,9 @@ workers = int(OPTIONS.get("workers", "1"))
 if workers > 1:
     ms.communication.init()
     ms.set_auto_parallel_context(parallel_mode="data_parallel", gradients_mean=True)
-features = np.random.default_rng(0).normal(size=(24 * workers, 6)).astype(np.float32)
+features = (
+    np.random.default_rng(time.time_ns() if "clock" in OPTIONS else 0).normal(size=(24 * workers, 6)).astype(np.float32)
+)
 data = ds.NumpySlicesDataset((features, features[:, :2]), ["x", "y"], num_shards=workers, shard_id=0)
 data = data.map(np.tanh, "y").batch(8)
 network = Net()

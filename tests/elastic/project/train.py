@@ -40,7 +40,7 @@ ms.set_seed(3)
 workers = 1
 worker = 0
 if int(os.environ.get("RANK_SIZE", "1")) > 1 and args.reduce != "none":
-    init()
+    init("hccl" if args.device == "Ascend" else None)
     workers = get_group_size()
     worker = get_rank()
     ms.set_auto_parallel_context(parallel_mode=args.parallel_mode, gradients_mean=args.reduce == "mean")

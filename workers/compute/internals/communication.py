@@ -75,6 +75,13 @@ def simulate_group(size: int, rank: int, check_mode: Callable[[str], None]) -> P
     return mode
 
 
+def ignore_backend_name() -> None:
+    """Make `init("hccl")` and `init("nccl")` work in a process that runs an accelerator's script on the CPU."""
+    init = management.init
+    management.init = lambda backend_name=None: init()
+    ms.communication.init = management.init
+
+
 def restore_local_rank(local_rank: int) -> None:
     """Make `get_local_rank()` return the rank within the node. MindSpore would return the device number, always 0."""
     read_local_rank = management._get_local_rank_helper

@@ -15,7 +15,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.compute.device.interface import Accelerator
 from workers.compute.device.runtime import get_device
-from workers.compute.internals.communication import restore_local_rank
+from workers.compute.internals.communication import ignore_backend_name, restore_local_rank
 from workers.compute.internals.runtime import map_context_value
 from workers.compute.script.errors import DeviceRefused
 
@@ -44,6 +44,8 @@ def guard_target(kind: DeviceKind, *, is_on_cpu: bool = False) -> None:
     With `is_on_cpu`, the CPU takes the device's place.
     """
     own_target = get_device("cpu" if is_on_cpu else kind).target
+    if is_on_cpu:
+        ignore_backend_name()
     _pin_visible_devices()
     rank_pid = os.getpid()
     set_device = ms.set_device

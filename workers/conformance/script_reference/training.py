@@ -5,11 +5,13 @@ compares it, and leaves the job's next state. The process ends after the last re
 never runs.
 """
 
+import faulthandler
 import inspect
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import redirect_stderr, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -110,6 +112,7 @@ class Progress:
         self.agreeing: list[int] = []
         self.counts = {"losses": 0, "batches": 0}
         self.notes: list[Reason] = []
+        self.log = sys.stderr
         self.omissions: dict[Reason, Reason] = {}
         """Why, by what was left out."""
 
@@ -123,6 +126,11 @@ class Progress:
         notes = [Reason.of("conformance_part_skipped", what=what, why=cause) for what, cause in omissions.items()]
         text = Reason.all([Reason.of("conformance_passed_script", **extent, **self.counts), *notes, *self.notes])
         self._publish(make_verdict(self._layout, "passed", text))
+
+    def explain(self, error: Exception) -> Reason:
+        """Log an error, and return it as the reason for an omission."""
+        with redirect_stderr(self.log):
+            return describe_error(error, self._request.work)
 
     def end(self, step: int, why: Reason = NOTHING) -> NoReturn:
         """Publish the final verdict, and exit without a chance for the script to catch that."""
@@ -253,7 +261,7 @@ class Training:
             difference = self._data.compare_next(self._number)
         except RuntimeError as error:  # such as a source that needs the network
             difference = None
-            self._data.abandon(describe_error(error, self._request.work))
+            self._data.abandon(self._progress.explain(error))
         if difference is not None:
             self._progress.end_with_difference(self.step, difference, self._doubt_callbacks())
         return [*map(Tensor, unpack_columns(self._job.steps[self._number].batches[0].columns))]
@@ -336,7 +344,7 @@ LOOPS = plain_loop.get_loops()
 
 
 def compare_training(request: ReferenceRequest, publish: Callable[[Verdict], None]) -> None:
-    """Run the script, and publish verdicts until the process exits. Raises whatever the script's start raises."""
+    """Run the script, and publish verdicts until the process exits."""
     job = JobRecords(request)
     progress = Progress(request, job.recording.first_step, publish)
     guard = CallbackGuard()
@@ -364,21 +372,19 @@ def compare_training(request: ReferenceRequest, publish: Callable[[Verdict], Non
             try:
                 training.run(arguments.pop("self"), arguments, sink_sizes[0])
             except Exception as error:  # noqa: BLE001 - the script must not catch it, and go on
-                sys.stderr = log
-                progress.end(training.step, describe_error(error, request.work))
+                progress.end(training.step, progress.explain(error))
 
         return run
 
     plain_loop.wrap_training(enter)
     training_loop.wrap_loops(replace)
-    log = _discard_output()
+    progress.log = _discard_output()
     try:
-        running.run(request.work.elastic_script, folder)
-    except SystemExit:
-        pass  # as if it had ended
-    finally:
-        sys.stderr = log
-    raise Unchecked(Reason.of("conformance_script_no_call"))
+        with suppress(SystemExit):
+            running.run(request.work.elastic_script, folder)
+    except Exception as error:  # noqa: BLE001 - user code may raise anything
+        progress.end(training.step, progress.explain(error))
+    progress.end(training.step, Reason.of("conformance_script_no_call"))
 
 
 def _bind(function: Callable[..., None], args: Any, kwargs: Any) -> dict[str, Any]:
@@ -416,6 +422,7 @@ def _discard_output() -> Any:
     with Path(os.devnull).open("w") as nowhere:
         for descriptor in (1, 2):
             os.dup2(nowhere.fileno(), descriptor)
+    faulthandler.enable(log)
     return log
 
 
