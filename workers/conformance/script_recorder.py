@@ -156,7 +156,7 @@ class ScriptRecorder(ExecutorWrapper):
         return WorkerBatch(worker, record.columns, rows, record.draws, record.segments)
 
     def _read_state(self, *, is_copied: bool) -> dict[str, StateRecord]:
-        state = {}
+        state: dict[str, StateRecord] = {}
         for key in self._keys:
             array = self.model.transfer.read(key)
             name = next((key.removeprefix(prefix) for prefix in STATE_PREFIXES if key.startswith(prefix)), key)

@@ -27,7 +27,7 @@ class Interrupted(BaseException):
 
 
 class CallbackGuard:
-    """Runs each callback until it fails, takes too long or needs the network. The training then goes on without it."""
+    """Runs each callback until it fails, takes too long or needs the network. The training then continues without it."""
 
     def __init__(self) -> None:
         self.dropped: dict[str, Reason] = {}
@@ -36,7 +36,7 @@ class CallbackGuard:
         """Whether the script's start has opened a connection, as it does on every rank."""
         self._is_running = False
         self._is_disconnected = False
-        sys.addaudithook(self._audit)
+        sys.addaudithook(self._check_event)
 
     def guard_callbacks(self, callbacks: Iterable[Any]) -> None:
         """Guard the methods that the training loop calls."""
@@ -84,7 +84,7 @@ class CallbackGuard:
         if self._is_running:
             raise Interrupted(Reason.of("conformance_script_slow"))
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def _check_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """The processes of a dataset pass descriptors through unnamed sockets, without an address."""
         if event in PROGRAM_EVENTS and self._is_running:
             raise Interrupted(Reason.of("conformance_script_program"))

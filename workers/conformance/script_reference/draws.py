@@ -1,4 +1,4 @@
-"""Replay of a job's random numbers in a script's own cell, in graph mode and in PyNative mode.
+"""Reproduction of a job's random numbers in a script's own cell, in graph mode and in PyNative mode.
 
 Each random operator gets a counter-based generator that reads the job's keys from a table. A cell that runs its network
 twice, for the loss and for the gradient, gets the same numbers twice.
@@ -26,16 +26,16 @@ SPARSE_LOOKUPS = ops.EmbeddingLookup, ops.SparseGatherV2
 """The job replaces these too, but they draw nothing."""
 
 
-class Replaying(nn.Cell):  # type: ignore[misc]
+class Tabled(nn.Cell):  # type: ignore[misc]
     """A mixin for a generator, which then uses the first `period` keys of `table` in a cycle."""
 
     hash_words = Hashing.words  # the compiler resolves `super()` wrongly in a mixin
 
-    def allocate(self, size: int) -> "Replaying":
+    def allocate(self, size: int) -> "Tabled":
         """Create the parameters."""
         for name, length in (("table", size), ("period", 1), ("calls", 1)):
             values = Tensor(np.ones(length, np.int32))
-            setattr(self, name, Parameter(values, f"replayed_{name}_{self.layer}", requires_grad=False))
+            setattr(self, name, Parameter(values, f"tabled_{name}_{self.layer}", requires_grad=False))
         fix_names(self.get_parameters())
         return self
 
@@ -54,15 +54,15 @@ class Replaying(nn.Cell):  # type: ignore[misc]
         return self.hash_words(shape)
 
 
-class ReplayingDropout(Replaying, HashDropoutOf):
+class TabledDropout(Tabled, HashDropoutOf):
     """Serves `nn.Dropout` and the dropout operators."""
 
 
-class ReplayingUniform(Replaying, HashUniform):
+class TabledUniform(Tabled, HashUniform):
     """Serves the operators for uniform numbers."""
 
 
-class ReplayingNormal(Replaying, HashNormal):
+class TabledNormal(Tabled, HashNormal):
     """Serves the operator for normal numbers."""
 
     draw_uniform = HashUniform.construct
@@ -85,21 +85,21 @@ class Operator(nn.Cell):  # type: ignore[misc]
         return self.function(*inputs)
 
 
-class ReplayedDraws:
+class JobDraws:
     """Substitutes the random operators for the rest of the process. `numbers` are the job's ids of dropout layers."""
 
     def __init__(self, cell: nn.Cell, numbers: Sequence[int], batches: Iterable[WorkerBatch]) -> None:
         cells = [each for _, each in cell.cells_and_names()]
         size = max((len(keys) for batch in batches for keys in _list_keys(batch).values()), default=1)
-        kinds = {DROPOUT: ReplayingDropout, UNIFORM: ReplayingUniform, NORMAL: ReplayingNormal}
+        kinds = {DROPOUT: TabledDropout, UNIFORM: TabledUniform, NORMAL: TabledNormal}
         self._generators = {number: kind(f"shared{-number}").allocate(size) for number, kind in kinds.items()}
         makers = make_replacements(*self._generators.values())
         _replace_primitives(cells, {kind: maker for kind, maker in makers.items() if kind not in SPARSE_LOOKUPS})
         dropouts = [each for each in cells if isinstance(each, nn.Dropout)]
         for number, dropout in zip(numbers, dropouts, strict=False):
             if type(dropout).construct is nn.Dropout.construct:  # the job keeps other code, and replaces its operator
-                self._generators[number] = ReplayingDropout(number).allocate(size)
-                dropout.replaying = self._generators[number]
+                self._generators[number] = TabledDropout(number).allocate(size)
+                dropout.tabled_dropout = self._generators[number]
                 dropout.__class__ = type(type(dropout).__name__, (type(dropout),), {"construct": _drop})
         self._keys: dict[int, list[int]] = {}
         self._segments: deque[GeneratorSegment] = deque()
@@ -157,7 +157,7 @@ def _list_keys(batch: WorkerBatch) -> dict[int, list[int]]:
 def _drop(self: Any, x: Tensor) -> Tensor:
     if not self.training:
         return x
-    return self.replaying(x, 1.0 - self.keep_prob if self.p is None else self.p, 0)[0]
+    return self.tabled_dropout(x, 1.0 - self.keep_prob if self.p is None else self.p, 0)[0]
 
 
 def _replace_primitives(cells: Sequence[nn.Cell], makers: dict[Any, Maker]) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
+import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
@@ -26,7 +27,7 @@ from workers.conformance.reference.findings import (
     perturb,
 )
 from workers.conformance.samples import unpack_columns
-from workers.conformance.script_reference.draws import ReplayedDraws
+from workers.conformance.script_reference.draws import JobDraws
 from workers.conformance.script_reference.group import Group
 from workers.numerics.state import Array
 
@@ -80,7 +81,7 @@ class PlainCell:
         self._arrays = [np.array(item.asnumpy()) for item in self._parameters]
         self._attributes = [_copy_attributes(vars(cell)) for cell in self._own_cells]
 
-    def run(self, batches: Sequence[WorkerBatch], draws: ReplayedDraws, change: Change | None = None) -> StepResult:
+    def run(self, batches: Sequence[WorkerBatch], draws: JobDraws, change: Change | None = None) -> StepResult:
         """Run one step, after an optional change of the weights and the batches. Raises Unchecked."""
         arrays = self._arrays if change is None else self._change_weights(change)
         pairs = zip(self._parameters, arrays, strict=True)
@@ -96,11 +97,12 @@ class PlainCell:
                     totals[name] += sketch(item.asnumpy(), np.float64) - before[id(item)]
             if self._group.end_round():
                 by_worker = np.array([*map(average_outputs, outputs)])
-                values: Values = {name: total / len(batches) for name, total in totals.items()}
-                return StepResult(dict(enumerate(by_worker.mean(0)[:, None])) | values, by_worker, outputs[0])
+                values: Values = dict(enumerate(by_worker.mean(0)[:, None]))
+                values.update((name, total / len(batches)) for name, total in totals.items())
+                return StepResult(values, by_worker, outputs[0])
         raise Unchecked(Reason.of("conformance_script_rounds"))
 
-    def _run_worker(self, batch: WorkerBatch, draws: ReplayedDraws, change: Change | None) -> Any:
+    def _run_worker(self, batch: WorkerBatch, draws: JobDraws, change: Change | None) -> Any:
         columns = unpack_columns(batch.columns)
         for number, column in enumerate(columns if change is not None else (), 1):
             change(-number, column)  # type: ignore[misc]
@@ -160,10 +162,12 @@ class StepComparison:
                 self._job[key] = np.array([job.reported[key]])
                 self._allowed[key] = tolerance.loss * norm(values) + MIN_OUTPUT_DISTANCE
 
-    def allow_range_of_workers(self) -> None:
-        """Accept any output between the workers' own: the job runs a custom cell's code on their mean loss."""
+    def allow_range_of_workers(self, *, is_custom: bool) -> None:
+        """Accept an output between the workers' own if its type rounds their mean, or a custom cell computes it."""
+        outputs: list[Tensor] = []
+        map_outputs(outputs.append, self._plain.outputs)
         for position, values in enumerate(self._plain.by_worker.T):
-            if position in self._job:
+            if position in self._job and (is_custom or outputs[position].dtype != ms.float32):
                 self._allowed[position] += float(np.abs(values - values.mean()).max())
 
     def is_overflow(self, weights: Iterable[str]) -> bool:
@@ -234,7 +238,7 @@ def write_data_in_place(parameters: Iterable[Parameter]) -> None:
     Tensor.assign_value = assign_value
 
 
-def map_outputs(convert: Callable[[Tensor], Tensor], outputs: Any) -> Any:
+def map_outputs(convert: Callable[[Tensor], Any], outputs: Any) -> Any:
     """Return a cell's outputs with each tensor converted, in the order of `average_outputs`."""
     if isinstance(outputs, tuple | list):
         return tuple(map_outputs(convert, item) for item in outputs)

@@ -23,6 +23,7 @@ from mindspore.train import Model
 
 from workers.common.messages.reason import NOTHING, Reason, abridge
 from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Verdict
 from workers.compute.device.cpu import avoid_reference_convolution
 from workers.compute.device.runtime import choose_device, is_graph_mode, set_graph_mode, set_mode
@@ -43,11 +44,11 @@ from workers.conformance.recordings import (
     sketch,
     skip,
 )
-from workers.conformance.reference.findings import FP32, select_tolerance
+from workers.conformance.reference.findings import BF16, FP32, Tolerance, select_tolerance
 from workers.conformance.samples import unpack_columns
 from workers.conformance.script_reference.callbacks import CallbackGuard
 from workers.conformance.script_reference.data import ScriptData
-from workers.conformance.script_reference.draws import ReplayedDraws
+from workers.conformance.script_reference.draws import JobDraws
 from workers.conformance.script_reference.group import Group, emulate_overflow_status
 from workers.conformance.script_reference.steps import (
     JobStep,
@@ -63,7 +64,6 @@ from workers.data.seeding import install_seeding
 
 CPU_SECONDS = 60
 """No further step is begun after this much time in steps. The first includes the compilation, and does not count."""
-HALF_TYPES = ms.float16, ms.bfloat16
 
 
 class JobRecords:
@@ -243,10 +243,10 @@ class Training:
         self._weights = [names[id(item)] for item in self._cell.weights]
         job.load_state(self._cell, job.recording.states[0])
         write_data_in_place(cell.get_parameters())
-        self._is_stock = kind.__module__.startswith("mindspore.")
+        self._is_custom = not kind.__module__.startswith("mindspore.")
         self._cells = [each for _, each in cell.cells_and_names()]
-        self._tolerance = select_tolerance(self._request.work, is_half=_computes_in_half(model, cell))
-        self._draws = ReplayedDraws(cell, job.dropouts, [batch for step in job.steps for batch in step.batches])
+        self._tolerance = _select_tolerance(self._request.work, model, cell)
+        self._draws = JobDraws(cell, job.dropouts, [batch for step in job.steps for batch in step.batches])
         self._group.average_unless_reduced(cell, self._cell.weights)
         kind.__call__ = lambda own, *args, **kwargs: self._run_step() if own is cell else call(own, *args, **kwargs)
         return cell
@@ -296,8 +296,7 @@ class Training:
 
     def _compare(self, job: JobStep, result: StepResult) -> None:
         comparison = StepComparison(job, result, partial(self._cell.run, job.batches, self._draws), self._tolerance)
-        if not self._is_stock:
-            comparison.allow_range_of_workers()
+        comparison.allow_range_of_workers(is_custom=self._is_custom)
         if self._tolerance is not FP32 and comparison.is_overflow(self._weights):
             self._progress.omissions[Reason.of("conformance_script_some_steps")] = Reason.of(
                 "conformance_script_overflow"
@@ -371,7 +370,7 @@ def compare_training(request: ReferenceRequest, publish: Callable[[Verdict], Non
             arguments = _bind(loop, args, kwargs)
             try:
                 training.run(arguments.pop("self"), arguments, sink_sizes[0])
-            except Exception as error:  # noqa: BLE001 - the script must not catch it, and go on
+            except Exception as error:  # noqa: BLE001 - the script must not catch it
                 progress.end(training.step, progress.explain(error))
 
         return run
@@ -426,8 +425,11 @@ def _discard_output() -> Any:
     return log
 
 
-def _computes_in_half(model: Model, cell: nn.Cell) -> bool:
-    flags = (each.get_flags() for _, each in cell.cells_and_names())
-    has_half_cell = any(each.get("fp16") or each.get("bf16") for each in flags)
-    has_half_weight = any(item.dtype in HALF_TYPES for item in cell.get_parameters())
-    return plain_loop.is_mixed_precision(model) or has_half_cell or has_half_weight
+def _select_tolerance(work: Work, model: Model, cell: nn.Cell) -> Tolerance:
+    """A script chooses its precision itself, with `amp_level`, `to_float` or the types of its weights."""
+    flags = {name for _, each in cell.cells_and_names() for name, is_set in each.get_flags().items() if is_set}
+    types = {item.dtype for item in cell.get_parameters()}
+    if "bf16" in flags or ms.bfloat16 in types:
+        return BF16
+    is_half = plain_loop.is_mixed_precision(model) or "fp16" in flags or ms.float16 in types
+    return select_tolerance(work, is_half=is_half)
