@@ -4,8 +4,11 @@ It saves 3 CPU seconds per process, and msrun needs four processes. The child en
 threads, runs its exit handlers and flushes its files.
 """
 
+import atexit
 import builtins
 import ctypes
+import gc
+import io
 import json
 import os
 import sys
@@ -40,7 +43,15 @@ def forward():
 def run_and_exit(_):
     """The fork server's entry point."""
     sys.argv = json.loads(os.environ.pop("FORKED_ARGUMENTS"))
+    atexit.register(flush_files)
     ctypes.pythonapi.Py_Exit(run_main(Path(sys.argv[0]).absolute()))
+
+
+def flush_files():
+    """The server has frozen MindSpore's objects, so the last collection would miss the files that they keep alive."""
+    for item in gc.get_objects():
+        if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom) and not item.closed:
+            item.flush()
 
 
 def run_main(path):
