@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict, replace
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -25,6 +26,9 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.loading import load_newest
+from workers.common.storage.verifying import find
+from workers.common.storage.workspace import StoredWorkspace
+from workers.common.storage.workspace_versions import VersionWriter, has_version
 from workers.host.gateway import Gateway
 from workers.numerics.sampling import Sampling
 
@@ -71,11 +75,12 @@ def counter(request):
     return request.getfixturevalue(request.param)
 
 
-def save(bench, job, step, storage=None):
+def save(bench, job, step, storage=None, attach=None):
     """Save with two writers and a frozen weight, and record the checkpoint."""
     savers = [Saver(storage or bench.storage, lambda *_: None) for _ in range(2)]
     for writer in (1, 0):
-        savers[writer].begin(Save(job, step, 1, writer, 2, HEAD, frozen=frozenset("a")), STATE)
+        request = Save(job, step, 1, writer, 2, HEAD, frozen=frozenset("a"), attach=attach if writer else None)
+        savers[writer].begin(request, STATE)
         savers[writer].wait()
     number = lineage.number_of(bench.storage, job, step)
     execute(bench, sa.insert(t.checkpoints).values(job=job, number=number, step=step, generation=1, at=bench.now))
@@ -219,6 +224,20 @@ def test_a_job_starts_from_a_checkpoint_whose_tensors_the_api_does_not_read(benc
     assert 0 < counter.bytes_read < MAX_METADATA_BYTES
     lineage.abandon(bench.storage, source)
     np.testing.assert_equal(load_newest(bench.storage, response.json()["id"], 2).tensors, STATE)
+
+
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_a_scripts_workspace_reaches_only_clones_of_its_team(bench, is_foreign):
+    source = submit(bench)
+    attach = partial(VersionWriter(StoredWorkspace(bench.storage, source)).write, {})
+    save(bench, source, 1, attach=attach)
+    own = bench.backend.queries.job(source)["team"]
+    bench.member("both", own)
+    client = bench.member("both", "other")
+    changes = {"start_from": {"job": source}, "team": "other" if is_foreign else own}
+    response = client.post(f"/v1/jobs/{source}/clone", json=changes)
+    assert response.status_code == 201, response.text
+    assert has_version(find(bench.storage, response.json()["id"], 1)) != is_foreign
 
 
 def test_isolated_jobs_save_and_resume_through_their_gateways(bench, folder, tmp_path):
