@@ -130,7 +130,8 @@ class Leader:
 
     def _load_progress(self, source: Source) -> Progress:
         path = self._files.mirror.resume / PROGRESS_FILE
-        first_step = self._rank_state.step_monitor.history.start.total
+        history = self._rank_state.step_monitor.history
+        first_step = history.start.total
         step = self._rank_state.state.step
         progress = Progress(first_step - 1, is_open=False)
         if path.exists():

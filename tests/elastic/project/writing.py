@@ -69,6 +69,10 @@ class Writing(train.Callback):
         self.epoch_log.close()
 
 
+def ignore_signal():
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+
 def write_late(name):
     time.sleep(0.3)
     Path(name).write_text("done")
@@ -86,6 +90,8 @@ try:
 finally:
     print("end")
 with multiprocessing.get_context("fork").Pool(1) as processes:  # leaving it sends SIGTERM to the busy worker
+    processes.apply(ignore_signal)
+    print(processes.apply(signal.getsignal, (signal.SIGUSR1,)))
     processes.apply_async(time.sleep, (600,))
     time.sleep(0.2)
 threading.Thread(target=write_late, args=("thread.txt",)).start()

@@ -3,9 +3,11 @@
 import ast
 import inspect
 import linecache
+import os
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from mindspore.train import Model
@@ -55,7 +57,8 @@ def intercept_training(script: ScriptThread) -> None:
     training_loop.wrap_loops(intercept)
     intercept_hooks()
     Model.build = lambda *_, **__: None  # it would compile the script's own training step
-    # Only the main thread may install a handler, and the rank's own handles preemption.
+    # Only the main thread may install a handler, and the rank's own handles preemption. A forked child may set its own.
+    os.register_at_fork(after_in_child=partial(setattr, signal, "signal", signal.signal))
     signal.signal = lambda number, handler: signal.getsignal(number)  # type: ignore[assignment]
 
 
