@@ -178,7 +178,10 @@ def _switch_job(head: Head, *, follows_training: bool) -> bool:
         return False
     if head.job is not None:
         _record_job(head, others[0].id)
-    head.job, head.is_first_job, head.obstacle, head.last_reason = others[0].id, False, NOTHING, ""
+    head.job = others[0].id
+    head.is_first_job = False
+    head.obstacle = NOTHING
+    head.last_reason = ""
     _observe_progress(head)
     return True
 
