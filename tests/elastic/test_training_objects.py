@@ -102,6 +102,8 @@ CHANGES = {
     "size": lambda s: setattr(s.crop, "size", (1, 1)),
     "medium": lambda s: s.samples.medium.fill(1),
     "files": lambda s: s.samples.files.reverse(),
+    "requires_grad": lambda s: setattr(s.network.dense.bias, "requires_grad", False),
+    "network.dense": lambda s: setattr(s.network, "dense", ms.nn.Identity()),
     "dense": lambda s: s.network.dense.register_forward_hook(lambda cell, inputs, output: -output),
 }
 
@@ -117,6 +119,7 @@ def test_what_the_training_does_not_read_may_change_again_and_again():
     def evaluate(script):
         script.state["epoch"] = script.state.get("epoch", 0) + 1
         script.args.best += 1
+        script.crop(np.zeros((4, 4, 3), np.uint8))
         script.network(ms.ops.ones((script.state["epoch"] + 1, 2)))
         assert not ms.Tensor(script.samples.large).any()
 

@@ -44,7 +44,8 @@ class CallbackGuard:
         rank_state = generation.rank_state
         step = rank_state.state.step
         before = digest_each(rank_state.state)
-        watching = self._training.watching(is_between_epochs=is_entering or self._loop.is_epoch_end(step))
+        is_between_epochs = is_entering or self._loop.is_epoch_end(step)
+        watching = self._training.watching(is_between_epochs=is_between_epochs)
         with nullcontext([]) if rank_state.is_done else watching as objects, self.lending(generation):
             try:
                 yield
@@ -53,8 +54,9 @@ class CallbackGuard:
                     raise ProgramError(Reason.of("elastic_callback_array", why=Reason.from_error(error))) from None
                 raise
         changed = [name for name, digest in digest_each(rank_state.state).items() if digest != before[name]]
-        if not (changed or rank_state.is_done):
-            changed = rank_state.engine.model.transfer.detached() or objects
+        if not (changed or rank_state.is_done) and (is_between_epochs or self._loop.has_read_weights):
+            changed = rank_state.engine.model.transfer.detached()
+        changed = changed or objects
         if changed:
             self._refuse("elastic_callback_changes", abridge(changed), step)
 

@@ -13,6 +13,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import dataset as ds
 
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals import training_loop
 from workers.data.seeding import capture_generators, hash_place, restore_generators, seed_sample
 
@@ -43,7 +44,8 @@ class CallbackGenerators:
             state, dataset_seed = self._memory.generators
             restore_generators(state)
             self._set_dataset_seed(dataset_seed)
-        ms.manual_seed(hash_place((self._seed, CALLBACKS, step)))  # the generator of `mint` on accelerators
+        if not is_cpu_target():  # the generator of `mint`, whose random operators have no CPU kernels
+            ms.manual_seed(hash_place((self._seed, CALLBACKS, step)))
 
     @contextmanager
     def lending(self, step: int) -> Iterator[None]:

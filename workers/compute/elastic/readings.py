@@ -1,5 +1,6 @@
 """Readings of the Python objects in an `ObjectGraph`, and the differences between two readings."""
 
+import gc
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -7,6 +8,9 @@ from operator import is_
 from types import FunctionType
 from typing import Any
 
+from mindspore import Parameter, nn
+
+from workers.compute.internals.cells import CONTENTS, HOOKS
 from workers.snapshot.graph import ObjectGraph, is_same, summarize
 from workers.snapshot.nodes import Deleted, nested_code
 
@@ -35,6 +39,32 @@ class Change:
         if self.is_entry:
             return f"{path}[{self.member!r}]"
         return path if self.member is MISSING or path.endswith(f":{self.member}") else f"{path}.{self.member}"
+
+
+class CellTables:
+    """Tells whether any cell or parameter may have changed, in a tenth of the time that reading them takes."""
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        self._keys = [key for key in graph.tracked if isinstance(graph.objects[key[0]], nn.Cell | Parameter)]
+        self._namespaces = [vars(item) for item in graph.objects.values() if isinstance(item, nn.Cell | Parameter)]
+        self._parameters = [item for item in graph.objects.values() if isinstance(item, Parameter)]
+        self._renew()
+
+    def poll(self) -> list[Key]:
+        """Return the keys of all cells and parameters, or none if all their attributes are as at the last call."""
+        if _is_identical(self._values, self._read()):
+            return []
+        self._renew()
+        return self._keys
+
+    def _renew(self) -> None:
+        members = (namespace.get(name) for namespace in self._namespaces for name in (*CONTENTS, *HOOKS))
+        self._tables = [*self._namespaces, *(table for table in members if table is not None)]
+        self._values = self._read()
+
+    def _read(self) -> list[Any]:
+        """`get_referents` lists the values of all tables in one native call."""
+        return gc.get_referents(*self._tables) + [item.requires_grad for item in self._parameters]
 
 
 def read_objects(graph: ObjectGraph, keys: Iterable[Key] | None = None) -> Reading:

@@ -5,6 +5,7 @@ between two steps of an epoch it is compared only if a callback can reach it, an
 """
 
 import os
+import sys
 from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -18,9 +19,9 @@ from workers.compute.elastic.callbacks import CallbackLoop
 from workers.compute.elastic.interception import TrainCall
 from workers.compute.elastic.readings import (
     MISSING,
+    CellTables,
     Change,
     Key,
-    Reading,
     list_changes,
     list_names_in_class,
     read_baseline,
@@ -28,6 +29,7 @@ from workers.compute.elastic.readings import (
 )
 from workers.compute.internals import training_loop
 from workers.compute.internals.cells import HOOKS
+from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.script.objects import DATASET_PARTS, describe, describe_references
 from workers.compute.script.state import list_names_in_code
@@ -41,6 +43,8 @@ BULK_BYTES = 64 << 10
 BULK_LENGTH = 256
 DATASET_INPUTS = frozenset(DATASET_PARTS) - {"batch_size"}
 """The attributes through which a callback can get from a pipeline to its data."""
+CONTEXT_CELLS = frozenset({"train_network", "network", "optimizer", "loss_fn"})
+"""The entries of a callback's context that are cells."""
 
 
 def describe_bounded(item: Any, unread: Collection[int] | None = None, limit: int = MAX_INSPECTED_BYTES) -> Node:
@@ -59,7 +63,7 @@ class TrainingObjects:
     def __init__(self, call: TrainCall) -> None:
         """Create it before the network and the dataset first run, to learn what they change themselves."""
         self._roots = {
-            "network": training_loop.get_train_network(call.model),
+            "train_network": training_loop.get_train_network(call.model),
             "dataset": call.arguments["train_dataset"],
         }
         self._unused: ObjectGraph | None = ObjectGraph(self._roots, describe_outline)
@@ -72,15 +76,18 @@ class TrainingObjects:
 
     def begin(self, loop: CallbackLoop) -> None:
         """Begin to watch, on the rank that runs the callbacks."""
-        roots = self._roots | {"backbone": loop.network, "dropout": (*REPLACED.values(),), "os.environ": os.environ}
+        roots = self._roots | {"network": loop.network, "dropout": (*REPLACED.values(),), "os.environ": os.environ}
         self.graph = ObjectGraph(roots, _describe_training)
         self.names = list_names_in_code(self.graph)
         """The names and string constants in the user's code that the training can run."""
         self._strings = {value for owner, value in self.graph.baseline_values() if _is_setting(owner, value)}
         self._last = read_baseline(self.graph)
+        self._cells = CellTables(self.graph)
         self._learn_from_startup()
-        reached = _find_reached(loop.custom, self.graph)
+        reached, self._callback_names = _find_reached(loop.custom, self.graph)
         self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, describe_outline), reached)
+        if self.names.isdisjoint(("environ", "getenv")):
+            self._step_keys.remove((self.graph.paths[id(os.environ)], 0))
         self._protected = _list_protected(self.graph.objects.values(), reached)
 
     def _learn_from_startup(self) -> None:
@@ -98,14 +105,13 @@ class TrainingObjects:
     @contextmanager
     def watching(self, *, is_between_epochs: bool) -> Iterator[list[str]]:
         """Yield a list, which afterwards names the changes within the context that the training could read."""
-        keys = None if is_between_epochs else self._step_keys
-        before = self._read_after_training(keys)
+        for change in self._poll(is_between_epochs):
+            self._note_cache(change)
+            self._scratch.add((id(change.owner), change.member))
         changed: list[str] = []
         with _protecting(self._protected):
             yield changed
-        after = read_objects(self.graph, keys)
-        self._last |= after
-        for change in list_changes(self.graph, before, after):
+        for change in self._poll(is_between_epochs):
             if self._is_read(change):
                 changed.append(change.label)
             elif change.is_entry:  # it is an old key from now on
@@ -116,12 +122,13 @@ class TrainingObjects:
         """Whether a callback's write to an array can raise an error."""
         return bool(self._protected)
 
-    def _read_after_training(self, keys: Collection[Key] | None) -> Reading:
-        reading = read_objects(self.graph, keys)
-        for change in list_changes(self.graph, self._last, reading):
-            self._note_cache(change)
-            self._scratch.add((id(change.owner), change.member))
-        return reading
+    def _poll(self, is_between_epochs: bool) -> list[Change]:
+        """Return the changes since the last call."""
+        keys = [*self._step_keys, *self._cells.poll()]
+        reading = read_objects(self.graph, None if is_between_epochs else keys)
+        changes = list(list_changes(self.graph, self._last, reading))
+        self._last |= reading
+        return changes
 
     def _note_cache(self, change: Change) -> None:
         """A successor also sees the keys that it has restored with the callbacks' state, which are plain names."""
@@ -137,17 +144,33 @@ class TrainingObjects:
             return change.old is not MISSING or self._reads_new_key(change)
         if change.member is MISSING or isinstance(owner, nn.Cell | Parameter | ds.Dataset):
             return True
-        is_in_class = not isinstance(owner, type) and change.member in list_names_in_class(type(owner))
-        return is_in_class or change.member in self.names or change.member in self._strings
+        return change.member in self.names or change.member in self._strings or self._is_option(change)
+
+    def _is_option(self, change: Change) -> bool:
+        """Return whether this is an option that a library's object reads, as opposed to a value that it caches."""
+        name = str(change.member)
+        is_set = name in self._callback_names or not (
+            name.startswith("_") or change.old is None or change.old is MISSING
+        )
+        return is_set and not isinstance(change.owner, type) and name in list_names_in_class(type(change.owner))
 
     def _reads_new_key(self, change: Change) -> bool:
         """A new key is harmless in a cache, and in a dict from which the training reads other keys by name."""
         key = change.member
         if id(change.owner) in self._caches:
             return key in self.names
+        if self._is_private_to_library(change.key[0]):
+            return False
         if not isinstance(key, str) or key in self.names or key in self._strings:
             return True
         return not self._is_record(change.owner) and self._is_named(change.key[0])
+
+    def _is_private_to_library(self, path: str) -> bool:
+        """Return whether this is an attribute of a library's object, and none of the user's code names it."""
+        parent, _, name = path.rpartition(".")
+        module = sys.modules.get(type(self.graph.objects.get(parent)).__module__)
+        is_library = "-packages/" in (getattr(module, "__file__", None) or "")
+        return is_library and name.isidentifier() and name not in self.names and name not in self._callback_names
 
     def _is_record(self, entries: dict[Any, Any]) -> bool:
         return not self.names.isdisjoint(entries)
@@ -165,6 +188,8 @@ def _describe_training(item: Any) -> Node:
         return Node((attributes(os.environ),))
     if _is_large(item) and not _find_base(item).flags.writeable:  # a memory-mapped file
         return Node()
+    if isinstance(item, Hashing):  # Muster's own, with many constants
+        return Node((attributes(vars(item), "p".__eq__),), {"key": item.key})
     node = describe_bounded(item)
     if not isinstance(item, nn.Cell):
         return node
@@ -193,8 +218,11 @@ def _is_setting(owner: Any, value: Any) -> bool:
     return isinstance(value, str) and not (isinstance(owner, dict) and value in owner)
 
 
-def _find_reached(callbacks: list[Any], training: ObjectGraph) -> list[Any]:
-    """Return the objects that callbacks can reach. They enter a pipeline or its source only by naming a member."""
+def _find_reached(callbacks: list[Any], training: ObjectGraph) -> tuple[list[Any], set[str]]:
+    """Return the objects that callbacks can reach, and the names in their code.
+
+    They enter a pipeline or its source only by naming one of its members.
+    """
     pipelines = [item for item in training.objects.values() if isinstance(item, ds.Dataset)]
     sources = [item.source for item in pipelines if hasattr(getattr(item, "source", None), "__dict__")]
     closed = set(map(id, pipelines + sources))
@@ -205,27 +233,28 @@ def _find_reached(callbacks: list[Any], training: ObjectGraph) -> list[Any]:
     graph = traverse()
     names = list_names_in_code(graph).union(*(list_names_in_class(type(item)) for item in callbacks))
     if names & DATASET_INPUTS:
-        return [*graph.objects.values(), *training.objects.values()]
+        return [*graph.objects.values(), *training.objects.values()], names
+    named = [item for item in training.objects.values() if isinstance(item, Tensor)] if names & CONTEXT_CELLS else []
     if opened := {id(item) for item in sources if any(name in names for name in dir(item) if name[:2] != "__")}:
         closed -= opened
         graph = traverse()
-    return list(graph.objects.values())
+    return [*graph.objects.values(), *named], names
 
 
 def _select_step_keys(graph: ObjectGraph, outline: ObjectGraph, reached: list[Any]) -> list[Key]:
-    """Return the parts to compare between two steps of an epoch: those that are small, or that a callback reaches."""
+    """Return what to compare at every step besides cells and parameters: what is small, or what a callback reaches."""
     ids = set(map(id, reached))
     bases = {id(_find_base(item)) for item in reached if isinstance(item, np.ndarray)}
 
     def is_selected(key: Key) -> bool:
         item = graph.objects[key[0]]
         tracked = graph.tracked[key]
-        if _is_large(item):
+        if _is_large(item) or isinstance(item, nn.Cell | Parameter):
             return False
         if id(item) in ids or (isinstance(item, np.ndarray) and id(_find_base(item)) in bases):
             return True
         is_pickled = tracked.state.write is None and isinstance(tracked.baseline, bytes)  # of unknown size
-        return tracked.owner in outline.paths and not is_pickled and not _is_bulk(item)
+        return tracked.owner in outline.paths and not (is_pickled or _is_bulk(item) or isinstance(item, Tensor))
 
     return list(filter(is_selected, graph.tracked))
 
