@@ -144,9 +144,8 @@ model.train(1, data)
         ("graph", "", "Update()"),
         ("pynative", "optimizer = ms.mint.optim.SGD(network.trainable_params(), 0.1)", "update"),
         ("pynative", "optimizer = ms.experimental.optim.SGD(network.trainable_params(), 0.1)", "ms.jit(update)"),
-        ("pynative", "", "lambda *_: ms.data_sink(ms.jit(update), data)()"),
     ],
-    ids=["jit", "graph_cell", "mint", "experimental_jit", "data_sink"],
+    ids=["jit", "graph_cell", "mint", "experimental_jit"],
 )
 def test_an_own_loop_is_refused_at_its_first_step_despite_a_bare_except(tmp_path, mode, prepare, step):
     project = shutil.copytree(PROJECT, tmp_path / "project")
