@@ -181,16 +181,27 @@ NESTED = {
     "conformance_data.difference": (
         "conformance_(size|row_columns|fixed_epochs|other_values|pairing|frequency|source_share|source_order)"
     ),
-    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs|passes|block|sampler)",
+    "conformance_part_skipped.what": (
+        "conformance_part_(evaluation|update|epochs|passes|block|sampler)"
+        " conformance_script_(steps|some_steps|batches|effects)"
+    ),
     "conformance_part_skipped.why": (
         "conformance_(limits|model_parallel|random|evaluation_overflow|update_too_large|no_update|partial_state)"
         " conformance_(other_trained|gradient_not_finite|pass_cost|needs_passes|other_calls|block_not_finite)"
         " conformance_block_(jump|unresolved) conformance_sampler_unseen"
+        " conformance_script_(overflow|stopped|late|order|random)"
     ),
+    "conformance_script_mismatch.difference": "conformance_script_difference",
+    "conformance_script_difference.what": "conformance_script_(output|columns?)",
+    "conformance_script_unexplained.why": "conformance_script_(draws|rounds|varies|dropped)",
+    "conformance_script_dropped.why": "conformance_script_(raised|slow|program|network)",
+    "conformance_script_other_start.what": "conformance_script_length",
+    "conformance_running.layout": "conformance_script_workers",
     "conformance_mismatch.remedy": "conformance_remedy_.*",
     "conformance_difference.what": "conformance_(loss|tensor|in_block)",
     "conformance_tensor.what": (
         "conformance_(output|gradient|buffer|update|clipped|block_output|input_gradient|head_(output|gradient|input))"
+        " conformance_script_change"
     ),
     "conformance_too_large.why": "conformance_(no_blocks|blocks_cost|side_channel|block_result)",
     "advice_takes.what": "advice_meant",
@@ -271,7 +282,7 @@ CONTEXTS = {
     "*A part of a conformance verdict:* {}": (
         "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped) conformance_sampler_agrees"
         " conformance_(stream_agrees|sources_agree|source_pipelines|overlap_unchecked|average)"
-        " conformance_(head_agrees|sampled_updates_agree)"
+        " conformance_(head_agrees|sampled_updates_agree|script_connected)"
     ),
     "*An error that concerns a part of a mixture:* {}": "mixture_in_(phase|source)",
     "*A note at the start of a job with a mixture:* {}": "mixture_plan",

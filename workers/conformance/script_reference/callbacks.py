@@ -27,7 +27,7 @@ class Interrupted(BaseException):
 
 
 class CallbackGuard:
-    """Runs each callback until it fails, takes too long or needs the network. The training then continues without it."""
+    """Runs each callback until it fails, takes too long or needs the network. Training then continues without it."""
 
     def __init__(self) -> None:
         self.dropped: dict[str, Reason] = {}
