@@ -1,7 +1,7 @@
 """The checks around each call of an elastic script's callbacks, which must leave the training unchanged."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NoReturn
 
 from workers.common.errors import ProgramError
@@ -42,11 +42,14 @@ class CallbackGuard:
     def guarding(self, generation: Generation, *, is_entering: bool) -> Iterator[None]:
         """Raise ProgramError if the script's code within the context changes what a later step reads."""
         rank_state = generation.rank_state
+        model = rank_state.engine.model
         step = rank_state.state.step
         before = digest_each(rank_state.state)
         is_between_epochs = is_entering or self._loop.is_epoch_end(step)
-        watching = self._training.watching(is_between_epochs=is_between_epochs)
-        with nullcontext([]) if rank_state.is_done else watching as objects, self.lending(generation):
+        watching: AbstractContextManager[list[str]] = nullcontext([])
+        if not rank_state.is_done:  # what the last callbacks change cannot affect a step
+            watching = self._training.watching(is_between_epochs=is_between_epochs)
+        with watching as objects, self.lending(generation):
             try:
                 yield
             except ProgramError as error:
@@ -55,7 +58,7 @@ class CallbackGuard:
                 raise
         changed = [name for name, digest in digest_each(rank_state.state).items() if digest != before[name]]
         if not (changed or rank_state.is_done) and (is_between_epochs or self._loop.has_read_weights):
-            changed = rank_state.engine.model.transfer.detached()
+            changed = model.transfer.detached()
         changed = changed or objects
         if changed:
             self._refuse("elastic_callback_changes", abridge(changed), step)
@@ -63,8 +66,8 @@ class CallbackGuard:
     def check_modes(self, generation: Generation, *, is_first: bool, is_last: bool) -> None:
         """Raise ProgramError if plain MindSpore would train in a mode that the callbacks have left."""
         step = generation.rank_state.state.step
-        shapes = generation.rank_state.engine.loader.shapes
-        if name := self._modes.find_effective(step, shapes, is_first=is_first, is_last=is_last):
+        loader = generation.rank_state.engine.loader
+        if name := self._modes.find_effective(step, loader.shapes, is_first=is_first, is_last=is_last):
             self._refuse("elastic_callback_mode", name, step)
 
     def _refuse(self, code: str, what: str, step: int) -> NoReturn:

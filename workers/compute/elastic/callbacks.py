@@ -69,8 +69,9 @@ class CallbackLoop:
         self._stride = self._epoch_steps if self._is_sink and is_graph_mode() else 1
         """The steps between two calls of a step callback."""
         self.context = train.RunContext(self._params)
-        self.memory = self.context.muster_memory = SimpleNamespace(generators=None, modes=())
+        self.memory = SimpleNamespace(generators=None, modes=())
         """What the callbacks have left in the global generators and the cells. It is stored with their own state."""
+        self.context.muster_memory = self.memory
         self.generators = CallbackGenerators(seed, self.memory)
         self.items = training_loop.list_callbacks(self._manager)
         self.custom = [item for item in self.items if not _is_observer(item)]

@@ -170,7 +170,8 @@ def _find_counters(
     """Yield what has grown, and the integers that a branch of the same code increments, such as at a pass's end."""
     found = set()
     for change in list_changes(graph, before, after):
-        old, new = change.old, change.new
+        old = change.old
+        new = change.new
         found.add((change.key, change.member))
         if _is_number(old) and _is_number(new):
             yield Counter(change, new, new - old)

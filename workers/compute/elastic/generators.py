@@ -52,7 +52,7 @@ class CallbackGenerators:
         """Let a boundary's callbacks run within the context."""
         self.seed(step)
         self._is_seeded_by_script = self._memory.generators is not None
-        originals = random.seed, np.random.seed  # MindSpore's functions for seeding call these too
+        originals: tuple[Any, Any] = random.seed, np.random.seed  # MindSpore's functions for seeding call these too
         random.seed, np.random.seed = map(self._observe, originals)
         try:
             yield

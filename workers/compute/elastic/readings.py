@@ -94,9 +94,13 @@ def list_changes(graph: ObjectGraph, before: Reading, after: Reading) -> Iterato
             yield Change(key, owner, old, new)
 
 
-@cache
 def list_names_in_class(kind: type, base: type = object) -> frozenset[str]:
     """Return the names in the methods of a class, a library's too, other than constructors and those of `base`."""
+    return _list_names_in_class(kind, base)
+
+
+@cache
+def _list_names_in_class(kind: Any, base: Any) -> frozenset[str]:
     members = (member for each in kind.__mro__ if each not in base.__mro__ for member in vars(each).values())
     functions = [_unwrap(member) for member in members]
     codes = (each.__code__ for each in functions if isinstance(each, FunctionType) and each.__name__ != "__init__")

@@ -91,7 +91,8 @@ class TrainingObjects:
         self._protected = _list_protected(self.graph.objects.values(), reached)
 
     def _learn_from_startup(self) -> None:
-        unused, self._unused = self._unused, None
+        unused = self._unused
+        self._unused = None
         assert unused is not None, "a rank begins once"
         for change in list_changes(unused, read_baseline(unused), read_objects(unused)):
             self._note_cache(change)
@@ -189,7 +190,7 @@ def _describe_training(item: Any) -> Node:
     if _is_large(item) and not _find_base(item).flags.writeable:  # a memory-mapped file
         return Node()
     if isinstance(item, Hashing):  # Muster's own, with many constants
-        return Node((attributes(vars(item), "p".__eq__),), {"key": item.key})
+        return Node((State(lambda: {"p": vars(item).get("p")}),), {"key": item.key})
     node = describe_bounded(item)
     if not isinstance(item, nn.Cell):
         return node
