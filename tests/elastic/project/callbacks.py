@@ -169,13 +169,16 @@ class FreezingAll(AtStep):
 
 
 class Pulsing(AtStep):
-    """Changes the network for one step in the middle of an epoch."""
+    """Changes the network for one step in the middle of an epoch, without a call that involves it."""
+
+    def __init__(self, script):
+        self.settings = vars(script["network"])
 
     def on_train_step_begin(self, context):
-        self.script["network"].temperature = 1.0 + (context.original_args().cur_step_num == self.step)
+        self.settings["temperature"] = 1.0 + (context.original_args().cur_step_num == self.step)
 
     def act(self, context):
-        self.script["network"].temperature = 1.0
+        self.settings["temperature"] = 1.0
 
 
 class Drawing(train.Callback):
