@@ -65,6 +65,8 @@ def storages(tmp_path):
         ("jobs/old/fingerprints/../saves/1", ""),
         ("jobs/k/fingerprints/00000000", ""),
         ("jobs/old/rewards/0000000000000001/train-0-a.json", "read list"),
+        ("jobs/old/workspace/first-run/published", "read list"),
+        ("jobs/old/workspace/indexes/1", ""),
         ("jobs/old/rewards/../saves/1", ""),
         ("jobs/old/rollouts/0000000000000001.json", ""),
         ("jobs/j/rewards/0000000000000001/train-0-a.json", "read put replace delete list"),

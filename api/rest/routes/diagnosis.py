@@ -33,7 +33,7 @@ from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.deferred import copy_files
 from workers.common.storage.fingerprints import list_detail_keys, load_details
-from workers.common.storage.lineage import abandon
+from workers.common.storage.lineage import abandon, first_run_folder
 from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
 from workers.common.storage.rollouts import list_reward_keys
 from workers.common.storage.uploads import data_key
@@ -137,6 +137,7 @@ def replay_inputs(job: str, step: Annotated[int, Query(ge=1, lt=MAX_NUMBER)], ba
     files |= {key: key for key in (bundle.key(spec.bundle), *map(data_key, spec.data.values()))}
     for list_keys in (list_detail_keys, list_reward_keys):
         files |= {key: key for key in list_keys(back.storage, job, segment.start + 1, segment.step)}
+    files |= {key: key for key in back.storage.list(first_run_folder(job))}
     files["spec.json"] = json.dumps(replays.build_spec(source, segment, Layout())).encode()
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))

@@ -346,8 +346,8 @@ def compare_training(request: ReferenceRequest, publish: Callable[[Verdict], Non
     """Run the script, and publish verdicts until the process exits."""
     job = JobRecords(request)
     progress = Progress(request, job.recording.first_step, publish)
-    guard = CallbackGuard()
     folder = _prepare_process(request, is_on_cpu=job.recording.is_on_cpu)
+    guard = CallbackGuard()  # afterwards, because the file overlay connects to the storage
     training = Training(request, job, Group(request.work.shards), progress, guard)
     sink_sizes: list[int | None] = []
 
