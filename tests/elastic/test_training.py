@@ -203,3 +203,12 @@ def test_what_a_cell_begins_to_do_after_the_startup_is_refused(tmp_path, mode, c
     with pytest.raises(LocalFailed, match=pattern(code)) as caught:
         train_elastic(tmp_path, f"--mode {mode} --cell {cell}", workers=2, conformance="off")
     assert "cells.py, line" in str(caught.value)
+
+
+def test_the_steps_before_an_early_stop_are_checked_too(tmp_path):
+    project = shutil.copytree(PROJECT, tmp_path / "project")
+    with (project / "callbacks.py").open("a") as file:
+        file.write("Stopping.step = 13\n")
+    options = "--mode pynative --cell LateClipping --callbacks Stopping"
+    with pytest.raises(LocalFailed, match=pattern("elastic_clips_first")):
+        train_elastic(tmp_path / "job", options, workers=2, project=project, conformance="off")

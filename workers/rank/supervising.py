@@ -24,4 +24,7 @@ class SupervisionHook(Hook):
         """Check the steps since the last trial if a callback has stopped the training."""
         if self._rank_state.state.step < self._rank_state.steps_total:
             self._generation.fence()
-            self._supervisor.make_trials()
+            self._supervisor.has_stopped = True
+            model = self._rank_state.engine.model
+            model.move_gradients_to_host()
+            model.apply()

@@ -222,7 +222,8 @@ class LateWeights(Late):
 
 class LateTwice(Late):
     def step_late(self, x, y):
-        first, second = self.differentiate(x, y), self.differentiate(x, y)
+        first = self.differentiate(x, y)
+        second = self.differentiate(x, y)
         return first[0], self.map(ops.add, first[1], second[1])
 
 

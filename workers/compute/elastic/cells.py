@@ -206,7 +206,7 @@ class StandIn(nn.Cell):  # type: ignore[misc]
             return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test)
         if isinstance(inputs[0], dict):
             # It is 1, but another node in each call. The compiler would otherwise count equal backward passes once.
-            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:])[CALLS] > 0, ms.float32))
+            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:])[CALLS] >= 0, ms.float32))
             zeros = self.muster_inject(like, self.muster_weights, inputs[0][GRADIENTS])
             return self.muster_fill(self.muster_record(zeros) * one)
         if scratch.is_updating:

@@ -8,6 +8,7 @@ import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,8 +17,9 @@ from mindspore import Parameter, Tensor
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, get_argument, kind_of
 from workers.compute.device.arrays import (
+    LINK,
     Value,
-    make_full,
+    fill,
     make_tensor,
     read_tensor,
     read_tensors,
@@ -105,7 +107,6 @@ class UpdateSupervisor:
     """Runs the updates of a `CellUpdate`, and raises ProgramError in the step that shows one to be wrong."""
 
     _run: Run
-    _list_state: Callable[[], Mapping[str, Value]]
 
     def __init__(self, update: CellUpdate, rules: CellRules) -> None:
         self._update = update
@@ -116,6 +117,7 @@ class UpdateSupervisor:
         self.read_step: Callable[[], StepFacts] | None = None
         self.means: Array = np.zeros(update.outputs.size - 1, np.float32)
         """Of each output of the cell in the last update."""
+        self.has_stopped = False
         self._step = 1
         self._updates = 0
         self._follows_loss = False
@@ -124,29 +126,30 @@ class UpdateSupervisor:
     def apply(self, run: Run, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> None:
         """See Supervisor.apply."""
         self._run = run
-        self._list_state = list_state
+        begin_trials = partial(self._begin_trials, gradients, list_state)
+        if self.has_stopped:
+            if self._updates:  # a rank that has only just joined has no losses
+                self._make_trials(begin_trials())
+            return
         if self.read_step is not None:
             facts = self.read_step()
             self._step = facts.step
             write(self._scratch.values, select_outputs(aggregate_metrics(facts.records), len(self._floats)))
             self._updates += 1
             if self._updates <= FIRST_TRIALS or facts.step % TRIAL_PERIOD == 0 or facts.is_last:
-                self.make_trials()
+                self._make_trials(begin_trials())
             if self._follows_loss:
-                self._try_each_worker(gradients, facts.records)
+                self._try_each_worker(begin_trials(), facts.records)
         self.means = self._run_checked(gradients)
         if not np.isfinite(self.means).all():  # the rank would take them for a damaged state
             write(self._update.outputs, np.nan_to_num(np.insert(self.means, 0, 0), posinf=0, neginf=0))
 
-    def make_trials(self) -> None:
-        """See Supervisor.make_trials."""
-        if not self._updates:  # this rank has joined a job that had stopped
-            return
+    def _make_trials(self, trials: "Trials") -> None:
+        """Check what the next update would depend on."""
         rules = self._rules
         has_samples = bool(rules.columns[0]) or any(like.size > 1 for like in rules.likes)
         before = self._hash_python_state()
-        trials = self._begin_trials()
-        expected = trials.record(self._fill_gradients(SMALL))
+        expected = trials.record(SMALL)
         small = self._read_communicated()
         if changed := [path for path, value in self._hash_python_state().items() if before.get(path) != value]:
             self._refuse(Reason.of("elastic_cell_state", name=changed[0].removeprefix(".").replace(".__class__", "")))
@@ -156,9 +159,7 @@ class UpdateSupervisor:
             self._try_other_gradients(trials, small)
         if rules.workers > 1 and not self._follows_loss:
             losses = (np.full(len(rules.likes), loss, np.float32) for loss in EXTREME_LOSSES)
-            self._follows_loss = any(
-                self._differs(trials, expected, self._fill_gradients(SMALL), row) for row in losses
-            )
+            self._follows_loss = any(self._differs(trials, expected, SMALL, row) for row in losses)
             if self._follows_loss and self._updates > FIRST_TRIALS:  # the steps since the last trial are in doubt
                 self._refuse_loss()
 
@@ -166,7 +167,7 @@ class UpdateSupervisor:
         """Neither the update nor the cell's outputs may depend on the columns, or on single elements of an output."""
         self._set_samples(1)
         try:
-            is_equal, means = trials.compare(self._fill_gradients(SMALL), expected)
+            is_equal, means = trials.compare(SMALL, expected)
         finally:
             self._set_samples(0)
         if not (is_equal and np.allclose(means, expected.means, rtol=1e-3, atol=1e-2, equal_nan=True)):
@@ -176,30 +177,25 @@ class UpdateSupervisor:
         """The input of the collectives must be affine in the gradient, or averaging earlier would change it."""
         sums = []
         for element in (0.0, LARGE):
-            trials.record(self._fill_gradients(element))
+            trials.record(element)
             sums.append(self._read_communicated())
         if not is_affine(sums[0], small, sums[1]):
             name = type(self._update.cell).__name__
             raise ProgramError(Reason.of("elastic_clips_first", where=self._rules.where, name=name))
 
-    def _try_each_worker(self, gradients: Sequence[Tensor], records: StepRecords) -> None:
+    def _try_each_worker(self, trials: "Trials", records: StepRecords) -> None:
         """Each worker's own loss must give the update that their mean gives."""
-
-        def copy_gradients() -> list[Tensor]:
-            return [make_tensor(view_tensor(each).copy()) for each in gradients]
-
-        trials = self._begin_trials()
-        expected = trials.record(copy_gradients())
+        expected = trials.record(None)
         for metrics in records.list_metrics():
-            if self._differs(trials, expected, copy_gradients(), select_outputs(metrics, len(self._floats))):
+            if self._differs(trials, expected, None, select_outputs(metrics, len(self._floats))):
                 self._refuse_loss()
 
-    def _differs(self, trials: "Trials", expected: Outcome, gradients: Sequence[Tensor], values: Array) -> bool:
+    def _differs(self, trials: "Trials", expected: Outcome, element: float | None, values: Array) -> bool:
         """Return whether the update is another one if the network's outputs have these means."""
         means = read_tensor(self._scratch.values).copy()
         write(self._scratch.values, values)
         try:
-            return not trials.compare(gradients, expected)[0]
+            return not trials.compare(element, expected)[0]
         except ProgramError:  # the cell may reject such a loss, or take another branch
             return True
         finally:
@@ -235,12 +231,9 @@ class UpdateSupervisor:
         if isinstance(error, CELL_ERRORS) or (isinstance(error, RuntimeError) and self.read_step is None):
             raise self._make_refusal(Reason.of("elastic_cell_fails")) from error
 
-    def _begin_trials(self) -> "Trials":
-        state = self._list_state()
-        return Trials(self._run_checked, state, state.keys() - {f"optimizer/{self._update.outputs.name}"})
-
-    def _fill_gradients(self, element: float) -> list[Tensor]:
-        return [make_tensor(make_full(item.shape, element, np.float32)) for item in self._update.parameters]
+    def _begin_trials(self, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> "Trials":
+        state = list_state()
+        return Trials(self._run_checked, gradients, state, state.keys() - {f"optimizer/{self._update.outputs.name}"})
 
     def _read_communicated(self) -> float:
         return float(read_tensor(self._scratch.communicated))
@@ -276,32 +269,45 @@ class UpdateSupervisor:
 
 
 class Trials:
-    """Updates that start from the present state, and are undone. `compared` names the tensors that count."""
+    """Updates that start from the present state, and are undone. `compared` names the tensors that count.
+
+    A trial's gradients are filled with `element`, or are the step's own if that is None.
+    """
 
     def __init__(
-        self, run: Callable[[Sequence[Tensor]], Array], state: Mapping[str, Value], compared: set[str]
+        self,
+        run: Callable[[Sequence[Tensor]], Array],
+        gradients: Sequence[Tensor],
+        state: Mapping[str, Value],
+        compared: set[str],
     ) -> None:
         self._run = run
-        self._saved = [(value, value.copy()) for value in state.values()]
+        # On an NPU they are views, whose offsets the graph would also apply to any other tensors.
+        self._gradients = (
+            gradients if LINK.is_copying else [make_tensor(view_tensor(each).copy()) for each in gradients]
+        )
+        self._saved = [(value, value.copy()) for value in (*state.values(), *map(view_tensor, self._gradients))]
         self._compared = [value for name, value in state.items() if name in compared]
 
-    def record(self, gradients: Sequence[Tensor]) -> Outcome:
+    def record(self, element: float | None) -> Outcome:
         """Return what an update leaves."""
-        with self._undoing():
-            means = self._run(gradients)
+        with self._trying(element) as means:
             return Outcome([*map(take_snapshot, self._compared)], means)
 
-    def compare(self, gradients: Sequence[Tensor], expected: Outcome) -> tuple[bool, Array]:
+    def compare(self, element: float | None, expected: Outcome) -> tuple[bool, Array]:
         """Return whether an update leaves the expected state, and the means of its outputs."""
-        with self._undoing():
-            means = self._run(gradients)
+        with self._trying(element) as means:
             return not any(map(has_changed, self._compared, expected.state)), means
 
     @contextmanager
-    def _undoing(self) -> Iterator[None]:
+    def _trying(self, element: float | None) -> Iterator[Array]:
         try:
+            if element is not None:
+                for gradient in self._gradients:
+                    fill(view_tensor(gradient), element)
             with redirect_stdout(io.StringIO()):  # the cell may print its loss
-                yield
+                means = self._run(self._gradients)
+            yield means
         finally:
             for value, saved in self._saved:
                 value[...] = saved

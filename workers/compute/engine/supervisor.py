@@ -29,9 +29,8 @@ class Supervisor(Protocol):
     """Those of the update that are not state."""
     read_step: Callable[[], StepFacts] | None
     """Set once the rank trains."""
+    has_stopped: bool
+    """Once it is set, `apply` only checks what another update would depend on, and changes no state."""
 
     def apply(self, run: Run, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> None:
         """Apply gradients. `list_state` returns the memory of all that `run` may change."""
-
-    def make_trials(self) -> None:
-        """Check what the next update would depend on. The state is unchanged afterwards."""
