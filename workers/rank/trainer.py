@@ -124,8 +124,9 @@ class Trainer:
         schedules_evaluations = work.evaluate_every or work.eval_on_start or work.monitor is not None
         if schedules_evaluations:
             hooks.append(self._evaluator)
-        if (supervisor := self.rank_state.engine.model.supervisor) is not None:
-            hooks.append(SupervisionHook(self.generation, supervisor))
+        model = self.rank_state.engine.model
+        if model.supervisor is not None:
+            hooks.append(SupervisionHook(self.generation, model.supervisor))
         hooks += [create(self.generation) for create in PROGRAM_HOOKS]
         return [*hooks, self._checkpointer]
 

@@ -51,7 +51,7 @@ class CallWithGradients(Call):
         super().__init__(cell)
         self.scratch = scratch
 
-    def construct(self, gradients: tuple[Tensor, ...]) -> Any:  # type: ignore[override]
+    def construct(self, gradients: tuple[Tensor, ...]) -> Any:
         """Return the cell's outputs."""
         return self.cell({GRADIENTS: gradients}, *self.scratch.columns)
 
