@@ -42,6 +42,7 @@ def test_a_clipping_cell_on_two_workers_has_msruns_weights_and_passes_the_confor
         ("--cell ClippingFirst", 1),
         ("--cell Inline --batch-size 3", 1),
         ("--cell Averaging", 1),
+        ("--cell Branching", 1),
         ("--cell Normalizing", 1),
         ("--cell Auxiliary", 1),
         ("--cell Auxiliary --mode pynative", 1),

@@ -326,6 +326,17 @@ class Averaging(nn.Cell):
         return loss
 
 
+class Branching(Clipping):
+    """Has a branch after its optimizer, and a forward pass that the compiler merges with the gradient's."""
+
+    def construct(self, x, y):
+        loss = self.network(x, y)
+        self.optimizer(self.grad_reducer(self.grad_no_sens(self.network, self.weights)(x, y)))
+        if self.optimizer.global_step >= 13:
+            self.map(average, self.shadows, self.weights)
+        return loss
+
+
 def squash(gradient):
     return 4 * ops.tanh(gradient / 8)
 
@@ -343,5 +354,8 @@ CELLS = {
     cell.__name__: cell
     for cell in (Clipping, ClippingFirst, Scaling, Auxiliary, Inline, Sharpness, Smoothing, Normalizing)
 }
-CELLS |= {cell.__name__: cell for cell in (Skipping, Averaging, Guarding, Disagreeing, Hooked, *Late.__subclasses__())}
+CELLS |= {
+    cell.__name__: cell
+    for cell in (Skipping, Averaging, Branching, Guarding, Disagreeing, Hooked, *Late.__subclasses__())
+}
 CELLS["TwoLosses"] = lambda network, loss, optimizer: nn.TrainOneStepCell(TwoLosses(network, loss), optimizer, None)

@@ -206,7 +206,7 @@ class StandIn(nn.Cell):  # type: ignore[misc]
             return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test)
         if isinstance(inputs[0], dict):
             # It is 1, but another node in each call. The compiler would otherwise count equal backward passes once.
-            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:])[CALLS] >= 0, ms.float32))
+            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:]) >= 0, ms.float32))
             zeros = self.muster_inject(like, self.muster_weights, inputs[0][GRADIENTS])
             return self.muster_fill(self.muster_record(zeros) * one)
         if scratch.is_updating:
@@ -214,15 +214,15 @@ class StandIn(nn.Cell):  # type: ignore[misc]
         return self.muster_network(*inputs)
 
     def muster_count(self, changes: int, columns: tuple[Any, ...]) -> Tensor:
-        """Count a call, and what differs from the call that the rank has made of the network."""
+        """Count a call, and what differs from the rank's own call of the network. Return a number of at least 0."""
         scratch = self.muster_scratch
         one = ops.ones((), ms.float32)
         inputs = one * changes
         for index in range(len(columns)):
             inputs = inputs + _count_changes(scratch.originals[index], columns[index])
         weights = _count_changes(scratch.sums, ops.stop_gradient(ops.stack(apply(sum_elements, scratch.watched))))
-        ops.assign_add(scratch.counts, ops.stack((one, one * 0, inputs, weights)))
-        return scratch.counts * 1
+        # Reading the counts here could make a cycle in the graph, and an unused assignment could be dropped.
+        return ops.depend(weights, ops.assign_add(scratch.counts, ops.stack((one, one * 0, inputs, weights))))
 
     def muster_fill(self, zeros: Tensor) -> Any:
         """Return the outputs. The gradient of `zeros` is what `Scratch.output_gradients` describes."""
