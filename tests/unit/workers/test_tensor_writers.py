@@ -22,6 +22,7 @@ ALLOWED = {
     "Patches of these methods": {
         "compute/elastic/objects.py": {"keep_memory"},
         "compute/internals/deferral.py": {"_list_patches"},
+        "conformance/script_reference/steps.py": {"write_data_in_place"},
     },
     "The reference is independent of the ranks' code, and writes before a first run or in graph mode": {
         "conformance/reference/draws.py": {"begin"},

@@ -18,8 +18,7 @@ from .legacy import parse_legacy
 from .plurals import inflect_template
 
 if TYPE_CHECKING:
-    from threading import Event
-from typing_extensions import Self
+    from typing_extensions import Self
 
 Json = dict[str, Any]
 

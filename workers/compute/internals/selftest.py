@@ -155,6 +155,12 @@ FEATURES = (
             ".train.model": "_StepSync _FrameworkProfilerCallback",
             ".train.serialization": """_convert_save_obj_to_param_list _wait_async_thread_save_ckpt
             _wait_async_process_save_ckpt""",
+            ".train:RunContext": "_stop_requested",
+            ".train.summary": "_writer_pool._pack_data _writer_pool.WriterPool._writers _writer_pool.WriterPool._write",
+        },
+        {
+            "SummaryCollector: _first_step, _has_saved_graph, _has_saved_custom_data, _tensor_collect_range and "
+            "_model_params_file_map": "summaries:probe_collector"
         },
     ),
     Feature(
@@ -214,6 +220,7 @@ FEATURES = (
 ARGUMENTS: Mapping[str, Callable[[], list[Any]]] = {
     "Model": lambda: [resolve_name("mindspore.nn:Cell")()],
     "_CallbackManager": lambda: [[]],
+    "RunContext": lambda: [{}],
 }
 """The arguments of the classes that need some."""
 

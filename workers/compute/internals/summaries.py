@@ -11,6 +11,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
+from mindspore.train import SummaryCollector
 from mindspore.train.summary import _writer_pool, summary_record
 
 COLLECTOR_STATE = (
@@ -71,6 +72,11 @@ class DirectWriter:
 
     def join(self) -> None:
         """Do nothing: there is no process to wait for."""
+
+
+def probe_collector() -> bool:
+    """Return whether `SummaryCollector` sets the attributes of its state. Creating one would create its folder."""
+    return set(COLLECTOR_STATE) <= set(SummaryCollector.__init__.__code__.co_names)
 
 
 def write_summaries_directly() -> None:
