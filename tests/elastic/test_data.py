@@ -207,7 +207,6 @@ REFUSED = {
     "elastic_other_shards": lambda workers, worker: numbers(8, worker).batch(5),
     "refused_varying_batch": lambda *shard: numbers(*shard).batch(lambda info: 1 + info.get_batch_num()),
     "refused_generator": lambda *shard: ds.GeneratorDataset(lambda: iter(np.random.rand(4, 1)), ["a"]).batch(2),
-    "elastic_dataset_callback": lambda *shard: numbers(*shard).batch(2).map(abs, callbacks=Logging()),
     "refused_filter": lambda *shard: numbers(*shard).filter(lambda a, b: a > 1).batch(2),
 }
 

@@ -1,6 +1,8 @@
 """Data that changes with what has been read is refused, from whichever epoch on. Other state is accepted."""
 
 import itertools
+import logging
+import time
 
 import numpy as np
 import pytest
@@ -8,7 +10,7 @@ import pytest
 from tests.elastic.test_data import WHERE, Logging, divide
 from tests.messages import pattern
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import kind_of
+from workers.common.messages.reason import Reason, error_code, kind_of
 from workers.data.pipeline import Pipeline
 
 ds = pytest.importorskip("mindspore.dataset")
@@ -24,7 +26,7 @@ def check(build):
 
     ds.config.set_seed(1)
     data = divide(lambda *_: build.batch(4), 1)
-    refuse_data_state(data.dataset, EPOCHS * data.batch_count, WHERE)
+    refuse_data_state(data.dataset, None, EPOCHS * data.batch_count, WHERE)
 
 
 class Source:
@@ -122,6 +124,51 @@ def test_a_counter_in_a_source_is_refused_before_the_training(schedule):
     assert f"source.{SCHEDULES[schedule]}" in str(caught.value)
 
 
+@pytest.mark.parametrize("schedule", [count_calls, count_first_rows, count_wraps])
+def test_a_schedule_that_begins_long_after_the_job_is_accepted(schedule, monkeypatch):
+    monkeypatch.setitem(globals(), "LATE", 4 * EPOCHS)
+    check(ds.GeneratorDataset(Source(schedule), ["a"]))
+
+
+class Timing(ds.DSCallback):
+    def __init__(self):
+        super().__init__()
+        self.times = []
+
+    def ds_epoch_begin(self, context):
+        self.times.append(time.time())
+        logging.getLogger("data").info("epoch %d", context.cur_epoch_num)
+
+
+class Fading(ds.DSCallback):
+    def __init__(self, scales):
+        super().__init__()
+        self.scales = scales
+
+    def ds_epoch_begin(self, context):
+        self.scales.append(0.5)
+
+
+class Postponing(ds.DSCallback):
+    def ds_epoch_begin(self, context):
+        global LATE  # noqa: PLW0603 - as a script does
+        LATE += 1
+
+
+def test_a_dataset_callback_is_refused_only_if_it_can_change_the_data():
+    scales = [1.0]
+
+    def rows(callback):
+        return ds.NumpySlicesDataset(np.arange(8), ["a"]).map(lambda a: a * scales[-1] + LATE, callbacks=callback)
+
+    check(rows(Timing()))
+    check(rows(Logging()))
+    for callback in (Fading(scales), Postponing()):
+        with pytest.raises(ProgramError) as caught:
+            check(rows(callback))
+        assert error_code(Reason.from_error(caught.value).parts) == "elastic_dataset_callback"
+
+
 def test_caches_and_statistics_are_accepted():
     source = Source(keep_statistics)
     check(ds.GeneratorDataset(source, ["a"]))
@@ -168,8 +215,9 @@ class Curriculum:
 
 def test_every_pass_of_a_generator_that_the_job_uses_is_checked():
     check(ds.GeneratorDataset(Curriculum(EPOCHS), ["a"]))
-    with pytest.raises(ProgramError, match=pattern("refused_generator_pass", number=str(EPOCHS))):
+    with pytest.raises(ProgramError, match=pattern("refused_generator_pass", number=str(EPOCHS))) as caught:
         check(ds.GeneratorDataset(Curriculum(EPOCHS - 1), ["a"]))
+    assert error_code(Reason.from_error(caught.value).parts) == "refused_generator_pass"
 
 
 def test_a_program_fails_in_the_epoch_in_which_its_generator_changes():

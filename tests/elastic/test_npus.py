@@ -32,3 +32,9 @@ def test_a_script_with_sink_mode_and_dropout_survives_a_kill_and_repeats_no_step
     assert steps == ([13, 26] if mode == "graph" else [*range(1, 27)])
     assert b"moments.last.weight" in files["net-2_13.ckpt"]
     assert b"dropout" not in files["net-2_13.ckpt"]
+
+
+def test_float16_in_a_container_of_layers_is_not_taken_for_a_change_of_the_weights(tmp_path):
+    fields = {"resources": {"npu": 1}, "environment": create_node(tmp_path / "node", 1).variables}
+    options = "--device Ascend --mode pynative --network sequential --amp-level O2 --weight-decay 0 --epochs 1"
+    assert train_elastic(tmp_path, options, **fields).result.steps == 5

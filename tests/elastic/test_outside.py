@@ -13,7 +13,7 @@ import pytest
 from tests.elastic.runs import read_files, train_elastic
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from workers.common.messages.reason import Reason, kind_of
 from workers.local import LocalFailed, LocalRun
 
@@ -84,6 +84,27 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
     assert saved == [f".parent/saved/{name}" for name in list_files(plain / "a/b/saved")]
 
 
+ADDITIONS = """
+class Timing(ds.DSCallback):
+    def ds_epoch_begin(self, context):
+        print("epoch", context.cur_epoch_num)
+
+assert os.system("{static} --version") == 0
+data = data.map(lambda x: x, "x", callbacks=Timing())
+if args.fit:"""
+
+
+def test_a_static_program_and_a_logging_dataset_callback_only_cause_warnings(tmp_path):
+    project = shutil.copytree(PROJECT.with_name("project"), tmp_path / "project")
+    static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
+    script = project / "train.py"
+    script.write_text(script.read_text().replace("if args.fit:", ADDITIONS.format(static=static)))
+    run = train_elastic(tmp_path / "job", "--mode pynative --epochs 1", project=project, conformance="on")
+    assert [verdict.outcome for verdict in run.result.conformance] == ["passed"]
+    for code in ("elastic_static_effects", "note_dataset_callback"):
+        assert any(has_code(note, code) for note in run.reports[0].notes), code
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("code", ["elastic_parent_input", "elastic_static_program"])
 def test_a_start_that_cannot_work_is_explained(tmp_path, code):
@@ -92,7 +113,7 @@ def test_a_start_that_cannot_work_is_explained(tmp_path, code):
     static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
     lines = {
         "elastic_parent_input": "import mindspore.dataset as ds; ds.ImageFolderDataset('../data')",
-        "elastic_static_program": f"import os; os.system('{static} --version')",
+        "elastic_static_program": f"import os; os.system('{static} rm -r /nonexistent')",
     }
     (project / "train.py").write_text(lines[code])
     with pytest.raises(LocalFailed, match=pattern(code)):

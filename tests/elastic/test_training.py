@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from tests.elastic.runs import PROJECT, find_line, read_files, read_final_weights, train_elastic, train_plain
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore
@@ -42,6 +42,10 @@ def test_a_clipping_cell_on_two_workers_has_msruns_weights_and_passes_the_confor
         ("--cell ClippingFirst", 1),
         ("--cell Inline --batch-size 3", 1),
         ("--cell Averaging", 1),
+        ("--cell Averaging --batch-size 3", 1),
+        ("--cell Averaging --batch-size 3 --mode pynative", 1),
+        ("--cell Reporting", 1),
+        ("--cell GuardingLater", 2),
         ("--cell Branching", 1),
         ("--cell Normalizing", 1),
         ("--cell Auxiliary", 1),
@@ -50,6 +54,20 @@ def test_a_clipping_cell_on_two_workers_has_msruns_weights_and_passes_the_confor
 )
 def test_the_weights_are_those_of_plain_mindspore(tmp_path, options, workers):
     compare_with_plain(tmp_path, options, workers)
+
+
+def test_outputs_and_hooks_that_leave_the_weights_unchanged_only_cause_warnings(tmp_path):
+    options = "--mode pynative --cell Reporting --callbacks Reporting Observing"
+    expected = train_plain(tmp_path / "plain", options)
+    run = train_elastic(tmp_path, options, conformance="on")
+    assert [verdict.outcome for verdict in run.result.conformance] == ["passed"]
+    for name, values in read_final_weights(tmp_path).items():
+        assert values == pytest.approx(expected[name], abs=1e-5), name
+    loss, *others = map(float, read_files(tmp_path)["outputs.txt"].split())
+    assert loss == pytest.approx(float((tmp_path / "plain/outputs.txt").read_text().split()[0]), rel=1e-4)
+    assert others == [0, 0, 0]
+    assert any(has_code(note, "elastic_unknown_outputs") for note in run.reports[0].notes)
+    assert any(has_code(each.name, "elastic_observing_hook") for each in run.records)
 
 
 def test_convolutions_avoid_the_reference_kernel(tmp_path):
@@ -80,7 +98,10 @@ def test_shuffling_and_dropout_give_one_hash_on_any_number_of_ranks(tmp_path, mo
     [
         ("--cell Sharpness", "elastic_cell", ("cells.py", "class Sharpness", 3)),
         ("--cell Smoothing", "elastic_cell", ("cells.py", "class Smoothing", 1)),
-        ("--cell Averaging --batch-size 3", "elastic_cell", ("cells.py", "class Averaging", 12)),
+        ("--cell Broadcasting --mode pynative", "elastic_cell", ("cells.py", "class Broadcasting", 6)),
+        ("--cell Retrying --mode pynative", "elastic_cell", ("cells.py", "class Retrying", 3)),
+        ("--cell Reporting --mode pynative --network batch_norm", "elastic_cell", ("cells.py", "class Reporting", 9)),
+        ("--cell Reporting --callbacks Reporting Stopping", "elastic_unknown_stop", ("train.py", "model.train(")),
         ("--cell Normalizing", "elastic_cell_loss", ("cells.py", "class Normalizing", 1)),
         ("--cell ClippingFirst", "elastic_clips_first", ("cells.py", "class ClippingFirst", 1)),
         ("--network centering", "elastic_worker_state", ("train.py", "model.train(")),

@@ -7,9 +7,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from workers.common.messages.reason import kind_of
+
 ms = pytest.importorskip("mindspore")
 pytestmark = pytest.mark.mindspore
 OFFSET = 0.0
+MEANS = []
 
 
 class Network(ms.nn.Cell):
@@ -50,7 +53,9 @@ def start(act, **held):
     from workers.compute.elastic.training_objects import TrainingObjects
 
     closed = [1.0]
-    script = SimpleNamespace(state={"penalty": 1.0}, terms={"first": 1.0}, stages=[1.0], frozen={"a"}, closed=closed)
+    script = SimpleNamespace(
+        state={"penalty": 1.0, "best": 0.0}, terms={"first": 1.0}, stages=[1.0], frozen={"a"}, closed=closed
+    )
     script.args = argparse.Namespace(gamma=1.0, best=0.0)
     script.read_closure = lambda: closed[0]
     samples = Samples()
@@ -91,6 +96,7 @@ CHANGES = {
     "state['penalty']": lambda s: s.state.update(epoch=1, penalty=2.0),
     "state['boost']": lambda s: s.state.update(boost=2.0),
     "terms['second']": lambda s: s.terms.update(second=2.0),
+    "terms['first']": lambda s: s.terms.update(first=2.0),
     "banned[3]": lambda s: s.samples.banned.update({3: True}),
     "stages": lambda s: s.stages.insert(0, 2.0),
     "frozen": lambda s: s.frozen.add("b"),
@@ -125,6 +131,31 @@ def test_what_the_training_does_not_read_may_change_again_and_again():
 
     reach, training = start(evaluate)
     assert watch(training, evaluate, reach) == watch(training, evaluate, reach) == []
+
+
+def record_output(cell, inputs, output):
+    MEANS.append(output.mean())
+
+
+def clear_output(cell, inputs, output):
+    output[0] = 0
+
+
+def set_factor(cell, inputs, output):
+    Network.factor = 2.0
+
+
+def test_an_unread_entry_and_an_observing_hook_are_each_named_once_in_a_warning():
+    def observe(script):
+        script.state["best"] += 1
+        script.network.dense.register_forward_hook(record_output)
+
+    reach, training = start(observe)
+    assert watch(training, observe, reach) == []
+    assert sorted(map(kind_of, training.take_notes())) == ["elastic_observing_hook", "elastic_unread_entry"]
+    assert watch(training, observe, reach) == training.take_notes() == []
+    for hook in (clear_output, set_factor):
+        assert watch(training, lambda s, hook=hook: s.network.dense.register_forward_hook(hook), reach)
 
 
 def test_a_large_array_and_its_views_are_read_only_in_callbacks():

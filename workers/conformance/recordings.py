@@ -286,7 +286,7 @@ class ScriptRecording(msgspec.Struct, frozen=True):
     """By step."""
     states: list[dict[str, StateRecord]]
     """By parameter name, before the first step and after each. Only the rank that computes worker 0 has them."""
-    reported: dict[int, list[float]]
+    reported: dict[int, list[float | None]]
     """The means of the outputs that the callbacks got, by step index. Only the rank that runs them has any."""
 
 
@@ -371,6 +371,13 @@ def average_outputs(outputs: Any) -> list[float]:
     if isinstance(outputs, tuple | list):
         return [mean for item in outputs for mean in average_outputs(item)]
     return [float(np.asarray(outputs.asnumpy(), np.float64).mean())] if hasattr(outputs, "asnumpy") else []
+
+
+def average_reported(outputs: Any) -> list[float | None]:
+    """Return `average_outputs` of what the job gives its callbacks, with None for a value that it does not compute."""
+    if isinstance(outputs, tuple | list):
+        return [mean for item in outputs for mean in average_reported(item)]
+    return [None] if getattr(outputs, "muster_is_unknown", False) else [*average_outputs(outputs)]
 
 
 def list_cells(program: Any) -> list[tuple[str, Any]]:

@@ -24,7 +24,7 @@ from workers.conformance.recordings import (
     StateRecord,
     WeightsFile,
     WorkerBatch,
-    average_outputs,
+    average_reported,
     sketch,
 )
 from workers.conformance.samples import pack_column
@@ -60,7 +60,7 @@ class ScriptRecorder(ExecutorWrapper):
         self._batches: list[list[WorkerBatch]] = []
         self._batch_bytes = 0
         self._states: list[dict[str, StateRecord]] = []
-        self._reported: dict[int, list[float]] = {}
+        self._reported: dict[int, list[float | None]] = {}
         self._skip_reason = NOTHING
         self._callback_observer = ExitStack()
         self._callback_observer.enter_context(observing_step_ends(self._note_outputs))
@@ -167,4 +167,4 @@ class ScriptRecorder(ExecutorWrapper):
 
     def _note_outputs(self, steps: int, outputs: Any) -> None:
         if self._first_step < steps <= self._first_step + len(self._batches):
-            self._reported[steps - 1] = average_outputs(outputs)
+            self._reported[steps - 1] = average_reported(outputs)

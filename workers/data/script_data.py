@@ -34,7 +34,6 @@ from workers.data.structure import (
     TreeBuilder,
     has_random_order,
     may_run_python,
-    name_dataset_callbacks,
     walk,
 )
 from workers.numerics.sampling import Ids, permutation
@@ -243,9 +242,6 @@ def _copy_tree(dataset: Any, change: Callable[[Any], None]) -> Any:
 
 def _copy_checked(pipeline: Any) -> Any:
     """Return a copy whose further copies share the `opened` sources. Raise ProgramError for unsupported options."""
-
-    if names := name_dataset_callbacks(pipeline):
-        raise ProgramError(Reason.of("elastic_dataset_callback", name=names[0]))
 
     def change(own: Any) -> None:
         own.opened = []

@@ -125,7 +125,9 @@ class TreeBuilder:
         self._choose_conversion(root)
         self._operators, notes = pair_operators(root, self._read_first_row)
         self.notes += notes
-        self.notes += [Reason.of("note_dataset_callback", name=name) for name in name_dataset_callbacks(root)]
+        self.notes += [
+            Reason.of("note_dataset_callback", name=name_code(each)) for each in list_dataset_callbacks(root)
+        ]
 
     def _choose_conversion(self, root: Any) -> None:
         """Pass objects between map() calls unconverted, as releases up to 0.4.0 did, if only that can read a row."""
@@ -379,10 +381,10 @@ class TreeBuilder:
             self.notes.append(note)
 
 
-def name_dataset_callbacks(dataset: Any) -> list[Reason]:
-    """Name the `DSCallback`s of a pipeline. They count the rows of one iterator, which no rank runs."""
+def list_dataset_callbacks(dataset: Any) -> list[Any]:
+    """Return the `DSCallback`s of a pipeline. They count the rows of one iterator, which no rank runs."""
     own = getattr(dataset, "callbacks", ()) if isinstance(dataset, operations.MapDataset) else ()
-    return [*(name for child in dataset.children for name in name_dataset_callbacks(child)), *map(name_code, own)]
+    return [*(each for child in dataset.children for each in list_dataset_callbacks(child)), *own]
 
 
 def depends_on_order(dataset: Any) -> bool:

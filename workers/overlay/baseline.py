@@ -82,6 +82,10 @@ def record_baseline(journal: Journal, ignored: Iterable[Path] = ()) -> Baseline:
     def list_stamps(paths: Iterable[Path]) -> dict[str, Stamp]:
         return {str(path): stamp for path in _limit_paths(list(paths)) if (stamp := read_stamp(path))}
 
+    def needs_stand_in(path: Path) -> bool:
+        """A stand-in would hide the file that a program outside the view downloads again."""
+        return not (journal.has(path, Event.READ) or any(map(path.is_relative_to, journal.entries[Event.EXPOSED])))
+
     programs = os.get_exec_path()
     listings, large_folders = _list_folders(select(Event.LISTED))
     return Baseline(
@@ -90,7 +94,7 @@ def record_baseline(journal: Journal, ignored: Iterable[Path] = ()) -> Baseline:
         listings=listings,
         large_folders=list_stamps(large_folders),
         read=list_stamps(path for path in select(Event.READ) if not path.is_symlink()),
-        removed=list_stamps(path for path in select(Event.REMOVED) if not journal.has(path, Event.READ)),
+        removed=list_stamps(filter(needs_stand_in, select(Event.REMOVED))),
     )
 
 
@@ -118,7 +122,7 @@ def _list_folders(folders: list[Path]) -> tuple[dict[str, list[str]], list[Path]
 
 def show_baseline(baseline: Baseline, upper: UpperLayer, restore: Restore) -> list[Path]:
     """Make a view show the baseline where it has no changes. Return the entries for which that is impossible."""
-    for name in baseline.missing:
+    for name in sorted(baseline.missing):  # a folder before its entries
         upper.mark(Path(name), ABSENT)
     for name, names in baseline.listings.items():
         upper.close_folder(Path(name), names)

@@ -22,7 +22,13 @@ class Event(StrEnum):
     """Its number is the new mode of a real entry."""
     REMOVED = "D"
     BLOCKED = "B"
-    """A program did not start, because it would have bypassed the overlay."""
+    """A program did not start, because it would have removed real files."""
+    UNWRAPPED = "U"
+    """A program has run outside the view."""
+    EXPOSED = "E"
+    """Such a program has got this path, so the view shows the real files there. Its number is 1 for a file."""
+    STALE = "S"
+    """Not in the file: an exposed path whose real state lacked a removal, or a file that the view had written."""
 
 
 WRITES = Event.CREATED, Event.TRUNCATED, Event.WRITTEN, Event.APPENDED
@@ -50,6 +56,14 @@ def read_journal(file: Path) -> Journal:
     for line in os.fsdecode(file.read_bytes()).split("\0")[:-1]:
         event = line[0]
         number, _, name = line[1:].partition(" ")
+        if event == Event.EXPOSED and _is_stale(Path(name), entries, is_file=number == "1"):
+            entries[Event.STALE][name] = 0
         if event == Event.PERMITTED or name not in entries[event]:
             entries[event][name] = int(number)
     return Journal(entries)
+
+
+def _is_stale(path: Path, earlier: defaultdict[str, dict[str, int]], *, is_file: bool) -> bool:
+    if any(path.is_relative_to(name) or Path(name).is_relative_to(path) for name in earlier[Event.REMOVED]):
+        return True
+    return is_file and any(str(path) in earlier[event] for event in WRITES)

@@ -176,6 +176,8 @@ class Leader:
         else:
             is_slow, stops = self._cross_boundaries(step)
         self._guard.check_modes(self._generation, is_first=is_first, is_last=not progress.is_open)
+        for note in self._script.training.take_notes():
+            self._note(note)
         metrics, has_read_weights = self._loop.take_results()
         if metrics or stops:
             progress.effects[step] = Effects(metrics, stops)

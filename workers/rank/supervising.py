@@ -15,7 +15,7 @@ class SupervisionHook(Hook):
 
         def read_step() -> StepFacts:
             step = rank_state.state.step + 1
-            return StepFacts(step, step == rank_state.steps_total, rank_state.step_monitor.records)
+            return StepFacts(step, rank_state.steps_total, rank_state.step_monitor.records)
 
         # `after_reduce` would be too late for the update by which the rank tries a non-finite gradient.
         supervisor.read_step = read_step

@@ -181,6 +181,30 @@ class Pulsing(AtStep):
         self.settings["temperature"] = 1.0
 
 
+class Observing(AtStep):
+    """Registers a hook that records activations."""
+
+    def __init__(self, script):
+        self.layer = script["network"].first
+        self.means = []
+
+    def act(self, context):
+        self.layer.register_forward_hook(self.record)
+
+    def record(self, cell, inputs, output):
+        self.means.append(output.asnumpy().mean())
+
+
+class Reporting(train.Callback):
+    """Writes all outputs of the last step."""
+
+    def __init__(self, script):
+        pass
+
+    def on_train_end(self, context):
+        Path("outputs.txt").write_text(" ".join(str(each.max()) for each in context.original_args().net_outputs))
+
+
 class Drawing(train.Callback):
     """Records random numbers. From step 10 on, they come from a seed of its own."""
 

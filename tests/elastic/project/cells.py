@@ -337,12 +337,76 @@ class Branching(Clipping):
         return loss
 
 
+class Predicting(nn.Cell):
+    def __init__(self, network, loss):
+        super().__init__(auto_prefix=False)
+        self.network = network
+        self.loss = loss
+
+    def construct(self, x, y):
+        logits = self.network(x)
+        return self.loss(logits, y.reshape(-1)), logits
+
+
+class Reporting(nn.Cell):
+    """Reshapes and casts its labels. It also returns them, its accuracy, and the loss after the update."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(auto_prefix=False)
+        self.network = Predicting(network, loss)
+        self.optimizer = optimizer
+        self.differentiate = ms.value_and_grad(self.network, None, optimizer.parameters, has_aux=True)
+
+    def construct(self, x, y):
+        column = y.reshape(-1, 1).astype(ms.int64)
+        (loss, logits), gradients = self.differentiate(x, column)
+        self.optimizer(gradients)
+        return loss, y, (logits.argmax(1) == y).astype(ms.float32).mean(), self.network(x, y.reshape(-1, 1))[0]
+
+
+class Regressing(nn.WithLossCell):
+    def construct(self, x, y):
+        return ops.square(self._backbone(x)[:, :1] - y).mean()
+
+
+class Broadcasting(Inline):
+    """Its loss is another one if the labels are not reshaped."""
+
+    def __init__(self, network, loss, optimizer):
+        nn.TrainOneStepCell.__init__(self, Regressing(network, loss), optimizer)
+
+    def construct(self, x, y):
+        loss, gradients = ops.value_and_grad(self.network, None, self.weights)(x, y.reshape(-1, 1))
+        self.optimizer(gradients)
+        return loss
+
+
+class Retrying(Step):
+    """Shrinks a weight unless the update has lowered the loss."""
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        self.optimizer(self.grad_reducer(gradients))
+        ops.assign(self.weights[0], self.weights[0] * (0.5 + 0.5 * (self.network(x, y) < loss).astype(ms.float32)))
+        return loss
+
+
+class GuardingLater(Guarding):
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        gradients = self.grad_reducer(gradients)
+        if ops.logical_or(self.optimizer.global_step < 12, loss < self.limit):
+            self.optimizer(gradients)
+        return loss
+
+
 def squash(gradient):
     return 4 * ops.tanh(gradient / 8)
 
 
 NETWORKS = {
     "plain": Net,
+    "sequential": lambda: nn.SequentialCell(nn.Dense(6, 8), nn.ReLU(), nn.Dense(8, 3)),
     "batch_norm": lambda: Net(nn.BatchNorm1d(8)),
     "convolving": lambda: Net(Convolving()),
     "dropout": lambda: Net(nn.Dropout(p=0.25)),
@@ -358,4 +422,5 @@ CELLS |= {
     cell.__name__: cell
     for cell in (Skipping, Averaging, Branching, Guarding, Disagreeing, Hooked, *Late.__subclasses__())
 }
+CELLS |= {cell.__name__: cell for cell in (Reporting, Broadcasting, Retrying, GuardingLater)}
 CELLS["TwoLosses"] = lambda network, loss, optimizer: nn.TrainOneStepCell(TwoLosses(network, loss), optimizer, None)

@@ -155,17 +155,69 @@ print(sorted(str(path.relative_to(OUT)) for path in OUT.rglob("*")), file=open("
     assert describe_tree(out) == before
 
 
-def test_a_program_that_would_bypass_the_view_does_not_start(tmp_path):
-    static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
+DOWNLOADER = r"""
+#include <stdio.h>
+#include <unistd.h>
+int main(int count, char **arguments) {
+    return chdir(arguments[1]) || fputs("rows", fopen("archive", "w")) < 0 || fputs("a", fopen("labels", "w")) < 0;
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def downloader(tmp_path_factory):
+    """Return a statically linked program that writes two files into an existing folder."""
+    path = tmp_path_factory.mktemp("static") / "download"
+    if not shutil.which("cc"):
+        pytest.skip("needs a C compiler")
+    subprocess.run(["cc", "-static", "-xc", "-", "-o", path], input=DOWNLOADER, text=True, check=True)
+    return str(path)
+
+
+def test_each_run_reads_what_a_program_outside_the_view_has_downloaded(tmp_path, downloader):
+    out = create_tree(tmp_path / "out")
+    start = f"""
+from workers.common.storage.folder import FolderStorage
+from workers.overlay.first_run import FirstRun
+from workers.overlay.journal import Event
+first = FirstRun(FolderStorage(Path({str(tmp_path / "storage")!r})), "job")
+first.show(view.upper)
+view.enter()
+data = OUT / "cache/data"
+if not (data / "labels").exists():
+    data.mkdir(parents=True)
+    (data / "lock").touch()
+    assert os.system(f"{shlex.quote(downloader)} {{data}}") == 0
+    shutil.copy(data / "archive", data / "rows")
+    os.remove(data / "archive")
+print(os.listdir(OUT / "cache"), sorted(os.listdir(data)), (data / "rows").read_text(), (data / "labels").read_text())
+view.leave()
+journal = view.read_journal()
+print(*journal.list_paths(Event.UNWRAPPED, Event.STALE, Event.BLOCKED))
+first.record(journal, [])
+first.record_publication(publish_changes(view, first.read_publication() or float("inf")))
+(OUT / "cache/checkpoint").touch()
+"""
+    for name in "012":
+        assert run_code(tmp_path / name, out, start) == ["['data'] ['labels', 'lock', 'rows'] rows a", downloader]
+        assert {"labels", "lock", "rows"} <= {path.name for path in (out / "cache/data").iterdir()}
+
+
+def test_a_program_outside_the_view_may_neither_remove_files_nor_miss_a_change(tmp_path, downloader):
+    out = create_tree(tmp_path / "out")
     code = f"""
 from workers.overlay.journal import Event
-assert os.system({f"{shlex.quote(str(static))} --version >/dev/null"!r}) == 0
 view.enter()
 import ctypes.util
-print(bool(ctypes.util.find_library("c")), os.system({f"{shlex.quote(str(static))} --version"!r}) != 0)
+print(bool(ctypes.util.find_library("c")), os.system({f"{shlex.quote(downloader)} /bin/rm"!r}) >> 8)
+shutil.rmtree(OUT / "a/sub")
+(OUT / "file").write_text("new")
+for name in ("a", "b", "file"):
+    subprocess.run([{downloader!r}, OUT / name])
 print(*view.read_journal().list_paths(Event.BLOCKED))
+print(*(path.name for path in view.read_journal().list_paths(Event.STALE)))
 """
-    assert run_code(tmp_path / "run", tmp_path, code) == ["True True", str(static)]
+    assert run_code(tmp_path / "run", out, code) == ["True 126", downloader, "a file"]
 
 
 def test_a_later_run_sees_what_the_first_saw_and_continues_in_the_real_files(tmp_path):

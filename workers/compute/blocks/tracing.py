@@ -66,6 +66,7 @@ from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
+from workers.compute.internals.runtime import ignoring_precision
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.compute.tensor_parallel.sums import Sum
 from workers.data.collate import find_keywords
@@ -147,7 +148,12 @@ class TracingPass(ForwardPass):
         """What the digest needs of their gradients."""
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
-        """See ForwardPass.call_block."""
+        """See ForwardPass.call_block. The `to_float` of an enclosing cell must not cast the trace's own operators."""
+        has_own_precision = getattr(block.function, "mixed_precision_type", None) is not None
+        with ignoring_precision() if has_own_precision else nullcontext():
+            return self._trace_block(index, block, tensors, tree)
+
+    def _trace_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         seconds_between = TILE_SAMPLER.read_clock() - self._resumed
         record = self.tape.records[-1]
         argument_bytes = max(0, read_pool(USED) - self._meter.used_before)

@@ -72,19 +72,20 @@ def adopt_script(work: Work) -> AdoptedScript:
     data = divide_data(call.arguments["train_dataset"], work.shards, call.where, ask_last)
     epoch_steps = call.sink_size or data.batch_count
     work = _apply_call(work, data, epoch_steps * (call.arguments["epoch"] - call.arguments["initial_epoch"]))
-    refuse_data_state(data.dataset, work.steps or 0, call.where)
+    refuse_data_state(data.dataset, cell, work.steps or 0, call.where)
     read_batch, sampling = _create_reader(work, Program(splitter.network, lambda _: None, data.dataset))
     split = splitter.split(map(read_batch, _list_example_steps(sampling)))
     history = Parameter(np.zeros((HISTORY_STEPS, len(split.followed)), np.float32), HISTORY, requires_grad=False)
     program = replace(split.program, dataset=data.dataset, extra_state=[*split.program.extra_state, history])
     callbacks = CallbackLoop(call, thread, world, splitter.network, data, read_batch, work.seed)
+    callbacks.refuse_blind_stop(split.unknown)
     adopt(
         program,
         [
             *_list_notes(work, world, splitter),
             *data.notes,
             *workspace.outside.take_notes(),
-            *callbacks.list_notes(split.outputs),
+            *callbacks.list_notes(split.outputs, split.unknown),
         ],
     )
     return AdoptedScript(work, thread, workspace, callbacks, split, training)

@@ -5,7 +5,7 @@ A boundary is named by the number of completed steps. Its callbacks end one step
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from numbers import Real
 from types import FrameType, SimpleNamespace
@@ -81,6 +81,8 @@ class CallbackLoop:
         has_summary = any(isinstance(item, train.SummaryCollector) for item in self.custom)
         self._reads_batches = has_summary or "train_dataset_element" in names
         self._reads_outputs = "net_outputs" in names
+        self.may_stop = "request_stop" in names
+        """Whether the user's own code may stop the training."""
         self.metrics: dict[str, float] = {}
         """Of the evaluations since `take_results`."""
         self.has_read_weights = False
@@ -91,8 +93,16 @@ class CallbackLoop:
         training_loop.observe_evaluations(self._note_metrics)
         training_loop.intercept_saves(_omit_dropout_keys)
 
-    def list_notes(self, outputs: Any) -> Iterator[Reason]:
-        """Yield the warnings about the callbacks, given an example of the training cell's outputs."""
+    def refuse_blind_stop(self, unknown: Sequence[int]) -> None:
+        """Raise ProgramError if the callbacks may stop the training because of outputs that they do not get."""
+        monitors_loss = any(isinstance(item, train.EarlyStopping) and item.monitor == "loss" for item in self.items)
+        if (unknown and self.may_stop and self._reads_outputs) or (monitors_loss and 0 in unknown):
+            raise ProgramError(Reason.of("elastic_unknown_stop", where=self.call.where, names=_name_outputs(unknown)))
+
+    def list_notes(self, outputs: Any, unknown: Sequence[int]) -> Iterator[Reason]:
+        """Yield the warnings about the callbacks, given the fields of the training cell's `Split`."""
+        if unknown and (self._reads_outputs or 0 in unknown):  # MindSpore's own callbacks read the first output
+            yield Reason.of("elastic_unknown_outputs", where=self.call.where, names=_name_outputs(unknown))
         if self._reads_outputs and any(leaf.size > 1 for leaf in flatten_outputs(outputs)):
             yield Reason.of("elastic_mean_outputs", where=self.call.where)
 
@@ -235,6 +245,10 @@ def refuse_callbacks(call: TrainCall) -> None:
             raise ProgramError(Reason.of("elastic_best_weights", where=call.where))
     if call.arguments["train_dataset"].get_init_step():
         raise ProgramError(Reason.of("elastic_initial_step", where=call.where))
+
+
+def _name_outputs(positions: Sequence[int]) -> str:
+    return ", ".join(str(position + 1) for position in positions)
 
 
 def _omit_dropout_keys(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -14,6 +14,8 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 
+from workers.compute.device.arrays import read_tensor
+from workers.compute.device.transfer import write
 from workers.compute.internals.cells import get_children
 from workers.compute.rng.dropout import KEY_PREFIX
 
@@ -23,6 +25,8 @@ GRADIENTS = "muster_gradients"
 """The update passes `{GRADIENTS: gradients}` as the first column. Unlike a tuple, a dict allows no tensor operation."""
 CALLS, BACKWARD_PASSES, OTHER_INPUTS, OTHER_WEIGHTS = range(4)
 """The entries of `Scratch.counts`."""
+STALE_SHIFT = 100.0
+"""How far a trial moves the outputs of a call at other weights."""
 cast = ops.Cast()
 apply = ops.Map()
 
@@ -52,16 +56,23 @@ def rebuild_outputs(template: Any, leaves: Sequence[Any]) -> Any:
 
 
 class ScriptLoss(nn.Cell):  # type: ignore[misc]
-    """The sum of the network's outputs, or of the first, with its gradient multiplied by `read_scale()`."""
+    """The sum of the network's outputs, or of the first, with its gradient multiplied by `read_scale()`.
+
+    `full_size` is set for a cell that averages the elements of the first output. Its update always divides by that
+    number, so the gradient of a smaller batch is scaled up here.
+    """
 
     is_script_loss = True
     """The script defines how this loss is reduced and scaled, so the rank does not test that."""
 
-    def __init__(self, network: nn.Cell, read_scale: Callable[[], Any] | None, *, sums_all: bool = True) -> None:
+    def __init__(
+        self, network: nn.Cell, read_scale: Callable[[], Any] | None, *, sums_all: bool = True, full_size: int = 0
+    ) -> None:
         super().__init__(auto_prefix=False)
         self.network = network
         self.read_scale = read_scale
         self.sums_all = sums_all
+        self.full_size = full_size
         if network.get_inputs():
             self.set_inputs(*network.get_inputs())
 
@@ -72,6 +83,9 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
         for output in outputs[1:]:
             if self.sums_all and ops.is_floating_point(output):
                 total = total + cast(output, ms.float32).sum()
+        if self.full_size and outputs[0].size != self.full_size:
+            fixed = ops.stop_gradient(total)
+            total = fixed + (total - fixed) * (self.full_size / outputs[0].size)
         if self.read_scale is not None:
             fixed = ops.stop_gradient(total)
             total = fixed + (total - fixed) * self.read_scale()
@@ -95,20 +109,37 @@ class Scratch:
         """Whether the update is running or being compiled. Any other caller of the stand-in gets the network."""
         self.test: Parameter | None = None
         """If set, a test function replaces the network. It has the amplitude of each output's gradient."""
+        self.observe: Callable[[tuple[Any, ...]], None] | None = None
+        """If set, it gets the columns after the first in each call. It cannot be compiled."""
         self.values = self._create(np.ones(count, np.float32))
         """The mean of each output of the network."""
         self.spread = self._create(np.zeros((), np.float32))
-        """Unless it is 0, the elements of an output differ from their mean."""
+        """Unless it is 0, the elements of an output differ from their mean, and a call at other weights differs too."""
         self.columns = tuple(map(self._create, columns))
         """What the cell gets after the first column. It may only pass them on, so they need not be the step's."""
         self.originals = tuple(map(self._create, columns))
+        """What the network must get."""
         self.sums = self._create(np.zeros(len(self.watched), np.float32))
         """Of each parameter of the network, when the update began."""
         self.counts = self._create(np.zeros(4, np.float32))
-        self.output_gradients = self._create(np.zeros(2 * count, np.float32))
-        """The mean of the gradient of each output, followed by its correlation with `create_ramp`."""
+        self.output_gradients = self._create(np.zeros(2 * count + 1, np.float32))
+        """The mean of the gradient of each output, followed by its correlation with `create_ramp`.
+
+        The last element is 0, unless the gradient was taken at other weights.
+        """
         self.communicated = self._create(np.zeros((), np.float32))
         """The sum of all inputs of collectives."""
+
+    def expect_shapes(self, shapes: Sequence[tuple[int, ...]]) -> None:
+        """Accept a cell that gives the columns these shapes before it calls its network."""
+        pairs = zip(self.columns, shapes, strict=True)
+        self.originals = tuple(self._create(column.reshape(shape)) for column, shape in pairs)
+
+    def set_samples(self, columns: Sequence[Tensor], spread: float) -> None:
+        """Give the cell other columns, and other elements of its network's outputs."""
+        for target, source in zip((*self.columns, *self.originals), 2 * [*columns], strict=True):
+            write(target, read_tensor(source).reshape(target.shape))
+        write(self.spread, np.array(spread, np.float32))
 
     def _create(self, values: Any) -> Parameter:
         tensor = Tensor(values.asnumpy().copy(), values.dtype) if isinstance(values, Tensor) else Tensor(values)
@@ -138,6 +169,11 @@ def _scale(factor: Tensor, weight: Tensor, gradient: Tensor) -> Tensor:
 def sum_elements(tensor: Tensor) -> Tensor:
     """Return a tensor's sum in float32."""
     return cast(tensor, ms.float32).sum()
+
+
+def record_weights(scratch: Scratch) -> Tensor:
+    """Record the weights with which an update begins."""
+    return ops.assign(scratch.sums, ops.stack(apply(sum_elements, scratch.watched)))
 
 
 def _count_changes(before: Tensor, after: Any) -> Tensor:
@@ -200,21 +236,24 @@ class StandIn(nn.Cell):  # type: ignore[misc]
     def muster_compute(self, inputs: tuple[Any, ...]) -> Any:
         """See the class, and `create_stand_in`."""
         scratch = self.muster_scratch
-        like = cast(ops.isnan(ops.concat((scratch.values, scratch.values))), ms.float32)
+        like = cast(ops.isnan(ops.concat((scratch.values, scratch.values, scratch.values[:1]))), ms.float32)
         if scratch.test is not None:
             term = ops.addn(apply(ops.partial(_compute_test_term, compute_phase(inputs)), self.muster_weights))
-            return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test)
+            return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test, None)
         if isinstance(inputs[0], dict):
+            if scratch.observe is not None:
+                scratch.observe(inputs[1:])
+            changes = self.muster_count(0, inputs[1:])
             # It is 1, but another node in each call. The compiler would otherwise count equal backward passes once.
-            one = ops.stop_gradient(cast(self.muster_count(0, inputs[1:]) >= 0, ms.float32))
+            one = ops.stop_gradient(cast(changes >= 0, ms.float32))
             zeros = self.muster_inject(like, self.muster_weights, inputs[0][GRADIENTS])
-            return self.muster_fill(self.muster_record(zeros) * one)
+            return self.muster_fill(self.muster_record(zeros) * one, ops.stop_gradient(cast(changes > 0, ms.float32)))
         if scratch.is_updating:
-            return self.muster_fill(ops.depend(like * 0, self.muster_count(1, inputs[1:])))
+            return self.muster_fill(ops.depend(like * 0, self.muster_count(1, inputs[1:])), None)
         return self.muster_network(*inputs)
 
     def muster_count(self, changes: int, columns: tuple[Any, ...]) -> Tensor:
-        """Count a call, and what differs from the rank's own call of the network. Return a number of at least 0."""
+        """Count a call, and what differs from the rank's own call of the network. Return how many weights do."""
         scratch = self.muster_scratch
         one = ops.ones((), ms.float32)
         inputs = one * changes
@@ -224,14 +263,19 @@ class StandIn(nn.Cell):  # type: ignore[misc]
         # Reading the counts here could make a cycle in the graph, and an unused assignment could be dropped.
         return ops.depend(weights, ops.assign_add(scratch.counts, ops.stack((one, one * 0, inputs, weights))))
 
-    def muster_fill(self, zeros: Tensor) -> Any:
-        """Return the outputs. The gradient of `zeros` is what `Scratch.output_gradients` describes."""
+    def muster_fill(self, zeros: Tensor, is_stale: Tensor | None) -> Any:
+        """Return the outputs. The gradient of `zeros` is what `Scratch.output_gradients` describes.
+
+        `is_stale` is 1 if the cell has changed the weights, so that the network would return other values.
+        """
         scratch = self.muster_scratch
         likes = flatten_outputs(self.muster_outputs)
         leaves = ()
         for index in range(len(likes)):
             like = likes[index]
             leaf = scratch.values[index] + zeros[index] / like.size
+            if is_stale is not None:
+                leaf = leaf + is_stale * (zeros[2 * len(likes)] / like.size + scratch.spread * STALE_SHIFT)
             if like.size > 1:
                 amplitude = scratch.spread * (1000.0 if like.dtype == ms.float32 else 8.0)  # rounding keeps the mean
                 leaf = leaf + (amplitude + zeros[len(likes) + index] / like.size) * create_ramp(like)
@@ -280,7 +324,7 @@ class CellUpdate(nn.Optimizer):  # type: ignore[misc]
         zero = ops.zeros((), ms.float32)
         ops.assign(scratch.counts, ops.zeros_like(scratch.counts))
         ops.assign(scratch.communicated, zero)
-        ops.assign(scratch.sums, ops.stack(apply(sum_elements, scratch.watched)))
+        record_weights(scratch)
         means = (zero,)  # MindSpore cannot stack nothing
         for output in flatten_outputs(self.cell({GRADIENTS: gradients}, *scratch.columns)):
             means += (cast(output, ms.float32).mean(),)  # type: ignore[assignment]

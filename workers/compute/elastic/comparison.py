@@ -19,7 +19,16 @@ from workers.common.messages.reason import Reason
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
-from workers.compute.elastic.cells import GRADIENTS, TEST_FREQUENCY, Scratch, StandIn, compute_phase, flatten_outputs
+from workers.compute.elastic.cells import (
+    GRADIENTS,
+    OTHER_WEIGHTS,
+    TEST_FREQUENCY,
+    Scratch,
+    StandIn,
+    compute_phase,
+    flatten_outputs,
+    record_weights,
+)
 from workers.compute.elastic.gradient_hooks import muting_hooks
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.eager.update import without_jit
@@ -53,6 +62,7 @@ class CallWithGradients(Call):
 
     def construct(self, gradients: tuple[Tensor, ...]) -> Any:
         """Return the cell's outputs."""
+        record_weights(self.scratch)
         return self.cell({GRADIENTS: gradients}, *self.scratch.columns)
 
 
@@ -66,6 +76,36 @@ class Agreement:
     """Whether the update skips the gradient hooks of the weights, which have run in the network's backward pass."""
     outputs: Any
     """An example of what the cell returns."""
+    full_size: int
+    """See `ScriptLoss`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What a cell does besides its update."""
+
+    unknown: tuple[int, ...]
+    """The positions of its outputs that depend on the batch, on single predictions, or on a call at other weights."""
+    calls_again: bool
+    """Whether it calls its network after it has changed the weights."""
+
+
+Samples = tuple[Sequence[Tensor], float]
+"""The arguments of `Scratch.set_samples`."""
+
+
+def list_samples(first: Sequence[Tensor], second: Sequence[Tensor]) -> list[Samples]:
+    """Return the samples of real updates, followed by those of trials, given two batches without their first column.
+
+    Two batches can have the same accuracy, such as 0. In the last trial, each label and each prediction is class 0.
+    """
+    zeros = [Tensor(np.zeros_like(column.asnumpy()), column.dtype) for column in first]
+    return [(first, 0.0), (second, 1.0), (zeros, -1.0)]
+
+
+def find_other_means(found: Array, expected: Array) -> set[int]:
+    """Return the positions of the outputs whose means differ by more than rounding. They are the last axis."""
+    return set(np.nonzero(~np.isclose(found, expected, rtol=1e-3, atol=1e-2, equal_nan=True))[-1].tolist())
 
 
 def run_uncompiled(function: Callable[[], Result]) -> Result:
@@ -124,6 +164,8 @@ class CellComparison:
         self._read_scale = read_scale
         self._state = list(cell.get_parameters())
         self._likes = flatten_outputs(outputs)
+        self.shapes: set[tuple[tuple[int, ...], ...]] = set()
+        """Of the columns after the first, in each uncompiled call of the network."""
 
     def compare(self) -> Agreement | Reason:
         """Return how the updates agree, or how they differ. The cell's own errors are raised."""
@@ -133,18 +175,32 @@ class CellComparison:
         # A hook that is idempotent, such as a mask, may also have to see what the cell adds to the gradient.
         mutings = (True, False) if any(item.hooks() for item in self._stand_in.muster_weights) else (True,)
         difference = Reason("")
-        for terms, mutes_hooks in product(dict.fromkeys([floats, (0,)]), mutings):
-            with restoring(self._state), nullcontext() if is_graph_mode() else without_jit():  # as the job updates
-                found, outputs = self._run_update(sum(index + 1 for index in terms), mutes_hooks=mutes_hooks)
+        full_size = flatten_outputs(self._stand_in.muster_outputs)[0].size
+        ratios = dict.fromkeys([1.0, full_size / self._likes[0].size])  # for a cell that sums, and one that averages
+        for ratio, terms, mutes_hooks in product(ratios, dict.fromkeys([floats, (0,)]), mutings):
+            found, outputs = self._run_update(ratio * sum(index + 1 for index in terms), mutes_hooks=mutes_hooks)
             if not (name := self._find_difference(initial, own, found)):
-                return Agreement(terms == floats, mutes_hooks, outputs)
+                return Agreement(terms == floats, mutes_hooks, outputs[-1], 0 if ratio == 1 else full_size)
             difference = difference or Reason.of("elastic_cell_differs", name=name)
         return difference
+
+    def find_usage(self, samples: Sequence[Samples]) -> Usage:
+        """Update with each of the samples, after `compare`. All ranks find the same, as they have the initial state."""
+        scratch = self._stand_in.muster_scratch
+        means = []
+        calls_again = bool(scratch.counts.asnumpy()[OTHER_WEIGHTS])
+        amplitudes = AMPLITUDES if calls_again else AMPLITUDES[-1:]  # the first step may leave the weights unchanged
+        for each in reversed(samples):  # the first remain set
+            scratch.set_samples(*each)
+            outputs = self._run_update(1.0, mutes_hooks=True, amplitudes=amplitudes)[1]
+            means.append([[leaf.asnumpy().astype(float).mean() for leaf in flatten_outputs(step)] for step in outputs])
+        unknown = find_other_means(np.array(means[:-1]), np.array(means[-1]))
+        return Usage(tuple(sorted(unknown)), calls_again)
 
     def _run_own(self) -> list[list[Array]]:
         stand_in = self._stand_in
         count = len(self._likes)
-        factors = np.concatenate((np.arange(1, count + 1), np.zeros(count))).astype(np.float32)
+        factors = np.concatenate((np.arange(1, count + 1), np.zeros(count + 1))).astype(np.float32)
         amplitudes = Parameter(Tensor(factors), "muster_test", requires_grad=False)
         outputs = stand_in.muster_outputs
         stand_in.muster_scratch.test = amplitudes
@@ -161,19 +217,34 @@ class CellComparison:
             stand_in.muster_outputs = outputs
         return states
 
-    def _run_update(self, factor: int, *, mutes_hooks: bool) -> tuple[list[list[Array]], Any]:
+    def _run_update(
+        self, factor: float, *, mutes_hooks: bool, amplitudes: Sequence[float] = AMPLITUDES
+    ) -> tuple[list[list[Array]], list[Any]]:
+        """Return the state and the outputs of each step, and undo the steps."""
         phase = compute_phase(self._batch).asnumpy()
         weights = self._stand_in.muster_weights
         call = CallWithGradients(self._cell, self._stand_in.muster_scratch)
         states = []
-        for amplitude in AMPLITUDES:
-            values = (each.astype(np.float32) for each in read_values(weights))
-            gradients = (np.cos(each * np.float32(TEST_FREQUENCY) + phase) * (amplitude * factor) for each in values)
-            hooked = tuple(map(self._run_hooks, weights, gradients))
-            with muting_hooks(mutes_hooks):
-                outputs = _copy_outputs(call(ms.mutable(hooked)))
-            states.append(read_values(self._state))
+        outputs = []
+        with restoring(self._state), nullcontext() if is_graph_mode() else without_jit():  # as the job updates
+            for amplitude in amplitudes:
+                values = (each.astype(np.float32) * np.float32(TEST_FREQUENCY) for each in read_values(weights))
+                gradients = (np.cos(each + phase) * (amplitude * factor) for each in values)
+                hooked = tuple(map(self._run_hooks, weights, gradients))
+                with muting_hooks(mutes_hooks), self._recording_shapes():
+                    outputs.append(_copy_outputs(call(ms.mutable(hooked))))
+                states.append(read_values(self._state))
         return states, outputs
+
+    @contextmanager
+    def _recording_shapes(self) -> Iterator[None]:
+        scratch = self._stand_in.muster_scratch
+        if not is_graph_mode():
+            scratch.observe = lambda columns: self.shapes.add(tuple(getattr(each, "shape", ()) for each in columns))
+        try:
+            yield
+        finally:
+            scratch.observe = None
 
     def _run_hooks(self, weight: Parameter, values: Array) -> Tensor:
         """Return a gradient as the network's backward pass would leave it."""

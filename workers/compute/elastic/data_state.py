@@ -9,7 +9,7 @@ import dis
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -20,13 +20,16 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
+from workers.compute.elastic.observers import is_observing_callback
 from workers.compute.elastic.readings import MISSING, Change, Reading, list_changes, read_baseline, read_objects
 from workers.compute.elastic.training_objects import describe_outline
+from workers.compute.script.objects import describe_references
 from workers.data.feed import Feed, are_equal
-from workers.data.generated import GeneratedRows
+from workers.data.generated import GeneratedRows, name_code
 from workers.data.script_data import ScriptPipeline
 from workers.data.seeding import preserving_generators
 from workers.data.sources import PythonSource
+from workers.data.structure import list_dataset_callbacks
 from workers.numerics.state import Array
 from workers.program import Program
 from workers.snapshot.graph import ObjectGraph
@@ -37,6 +40,9 @@ GEOMETRIC_TRIALS = 12
 MAX_EVEN_TRIALS = 64
 MAX_ARRAY_BYTES = 1 << 20
 MAX_LIST_LENGTH = 10_000_000
+MAX_MEASURED_ROWS = 20_000
+EXTRA_PASSES = 8
+"""Muster's own checks read some rows again, such as the first, by which a source may count its passes."""
 MUSTER_FOLDER = f"{Path(__file__).parents[2]}/"
 
 
@@ -47,10 +53,19 @@ class Counter:
     change: Change
     value: Any
     step: Any
+    max_rounds: int = sys.maxsize
+    """After these rounds, it has a value that the job does not exceed."""
+
+    def read(self, graph: ObjectGraph) -> Any:
+        """Return the present value of a number."""
+        change = self.change
+        members = change.owner if change.is_entry else graph.tracked[change.key].state.read()
+        return members[change.member]
 
     def write(self, graph: ObjectGraph, rounds: int) -> None:
         """Set it to its value after further rounds."""
         change = self.change
+        rounds = min(rounds, self.max_rounds)
         if isinstance(self.value, list) and isinstance(self.step, list):
             value = self.value + self.step * min(rounds, MAX_LIST_LENGTH // len(self.step))
         elif isinstance(self.value, list):
@@ -63,10 +78,11 @@ class Counter:
             write(value if change.member is MISSING else {change.member: value})
 
 
-def refuse_data_state(dataset: ScriptPipeline, steps: int, where: Reason) -> None:
+def refuse_data_state(dataset: ScriptPipeline, cell: Any, steps: int, where: Reason) -> None:
     """Raise ProgramError if the rows of one of the job's `steps` would depend on what has been read before."""
     passes = -(-steps // dataset.count_pass_steps())
     try:
+        _check_callbacks(dataset, cell)
         with preserving_generators():
             for source in dataset.list_sources():
                 if isinstance(source, PythonSource) and isinstance(source.source, GeneratedRows):
@@ -75,6 +91,14 @@ def refuse_data_state(dataset: ScriptPipeline, steps: int, where: Reason) -> Non
                 _check_counters(dataset, steps * len(dataset.worker_pipelines), passes)
     except ProgramError as error:
         raise ProgramError(Reason.of("elastic_data", where=where, why=Reason.from_error(error))) from error
+
+
+def _check_callbacks(dataset: ScriptPipeline, cell: Any) -> None:
+    """No rank calls them. The pipeline has a note for each."""
+    for callback in list_dataset_callbacks(dataset.original):
+        training = ObjectGraph({"dataset": dataset.original, "cell": cell}, describe_references)
+        if not is_observing_callback(callback, training):
+            raise ProgramError(Reason.of("elastic_dataset_callback", name=name_code(callback)))
 
 
 def _check_generator(rows: GeneratedRows, generator: Any, passes: int) -> None:
@@ -106,8 +130,11 @@ def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
     counters = list(_find_counters(graph, before, after, arrays, _list_incremented(codes)))
     affects = partial(_affects, graph, trials=_choose_trials(batches, passes), read=read, expected=expected)
     if counters and affects(counters):
-        alone = next(([each] for each in counters if affects([each])), counters)
-        _refuse([each.change.label for each in alone])
+        if feed.length <= MAX_MEASURED_ROWS:
+            counters = _limit_counters(graph, counters, _read_pass(feed, dataset.batch_size), passes)
+        if affects(counters):
+            alone = next(([each] for each in counters if affects([each])), counters)
+            _refuse([each.change.label for each in alone])
     _refuse([each.label for each in list_changes(graph, before, after) if isinstance(each.owner, Iterator)])
     if passes > 1:
         _check_samplers(dataset, graph)
@@ -121,6 +148,27 @@ def _read_round(dataset: ScriptPipeline, read: Callable[[], tuple[Array, ...]]) 
                 with suppress(Exception):  # the pipeline may skip this row, and otherwise the job reports the error
                     source.row(index)
     return read()
+
+
+def _read_pass(feed: Feed, batch_size: int) -> Iterator[Any]:
+    for start in range(0, feed.length, batch_size):
+        yield feed.read(np.arange(start, min(start + batch_size, feed.length)), 0)
+
+
+def _limit_counters(graph: ObjectGraph, counters: list[Counter], batches: Iterator[Any], passes: int) -> list[Counter]:
+    """Measure how far one pass advances each number. A counter of passes grows much less than one of batches.
+
+    The limit is twice the job's passes, since a counter that grows by 1.9 per pass may show 1.
+    """
+    numbers = [index for index, each in enumerate(counters) if _is_number(each.value) and each.step > 0]
+    values = np.array([[counters[index].read(graph) for index in numbers] for _ in batches])
+    limited = list(counters)
+    for index, peak in zip(numbers, values.max(0), strict=True):
+        counter = counters[index]
+        if peak > counter.value:
+            rounds = (peak - counter.value) / counter.step * (2 * passes + EXTRA_PASSES)
+            limited[index] = replace(counter, max_rounds=int(np.ceil(rounds)))
+    return limited
 
 
 def _check_samplers(dataset: ScriptPipeline, graph: ObjectGraph) -> None:

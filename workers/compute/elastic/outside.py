@@ -50,6 +50,7 @@ class OutsideFiles:
         self._first_run = FirstRun(storage, work.replay_of or work.job)
         self._logs = OutsideLogs(storage, work.job)
         self._notes: list[Reason] = []
+        self._programs: set[str] = set()
         self._handles: Handles | None = None
         self._since: int | None = None
         self._owned: set[Path] = set()
@@ -72,7 +73,7 @@ class OutsideFiles:
         try:
             yield
         except ProgramError as error:
-            self._refuse_blocked()
+            self._check_programs()
             if self._first_run.load_baselines():
                 raise StorageError(Reason.of("elastic_outside_race", why=Reason.from_error(error))) from None
             if self._notes:
@@ -81,11 +82,22 @@ class OutsideFiles:
         finally:
             if not is_permanent:
                 self.view.write_through()
-        self._refuse_blocked()
+        self._check_programs()
 
-    def _refuse_blocked(self) -> None:
-        if programs := self.view.read_journal().list_paths(Event.BLOCKED):
-            raise ProgramError(Reason.of("elastic_static_program", program=str(programs[0]))) from None
+    def _check_programs(self) -> None:
+        """Warn of each program that has run outside the view. Raise ProgramError if one would lose data."""
+        journal = self.view.read_journal()
+        if blocked := journal.list_paths(Event.BLOCKED):
+            raise ProgramError(Reason.of("elastic_static_program", program=str(blocked[0]))) from None
+        programs = [str(path) for path in journal.list_paths(Event.UNWRAPPED)]
+        if stale := journal.list_paths(Event.STALE):
+            raise ProgramError(
+                Reason.of("elastic_static_path", program=abridge(programs), path=str(stale[0]))
+            ) from None
+        self._notes += [
+            Reason.of("elastic_static_effects", program=name) for name in programs if name not in self._programs
+        ]
+        self._programs.update(programs)
 
     def take_notes(self) -> list[Reason]:
         """Return and forget the warnings."""

@@ -1,6 +1,7 @@
 """Division of a script's training cell into the network, the optimizer and the buffers of a program."""
 
 import inspect
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from workers.compute.elastic.comparison import (
     Agreement,
     Call,
     CellComparison,
+    list_samples,
     read_values,
     restoring,
     run_uncompiled,
@@ -29,6 +31,7 @@ from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, sel
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
 from workers.compute.internals.cells import get_children, has_hooks
+from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.factory import loss_scale
 from workers.numerics.state import Array
 from workers.program import BufferKind, Program
@@ -48,6 +51,8 @@ class Split:
     """An example of what the cell returns."""
     supervisor: UpdateSupervisor | None = None
     """Set if the cell's own code runs."""
+    unknown: tuple[int, ...] = ()
+    """The positions in `followed` of the outputs that Muster does not compute."""
 
     @property
     def followed(self) -> tuple[Any, ...]:
@@ -61,9 +66,14 @@ class Split:
         return select_outputs(metrics, len(self.followed))
 
     def build_outputs(self, means: Array) -> Any:
-        """Return the cell's outputs for the callbacks. Each tensor is filled with its mean."""
-        pairs = zip(self.followed, means, strict=True)
-        return rebuild_outputs(self.outputs, [Tensor(np.full(like.shape, mean), like.dtype) for like, mean in pairs])
+        """Return the cell's outputs for the callbacks. Each tensor is filled with its mean, or with 0 if unknown."""
+        known = (0 if position in self.unknown else mean for position, mean in enumerate(means))
+        leaves = [
+            Tensor(np.full(like.shape, mean), like.dtype) for like, mean in zip(self.followed, known, strict=True)
+        ]
+        for position in self.unknown:
+            leaves[position].muster_is_unknown = True  # the conformance check skips it
+        return rebuild_outputs(self.outputs, leaves)
 
 
 class CellSplitter:
@@ -79,6 +89,8 @@ class CellSplitter:
             raise ProgramError(Reason.of("elastic_no_optimizer", where=self._where))
         self._weights = list({id(item): item for each in self._optimizers for item in each.parameters}.values())
         self.network = self._find_network()
+        self._has_forward_state = False
+        """Whether a call of the network changes parameters, such as batch statistics."""
         self._refuse_communication()
 
     def split(self, batches: Iterator[Batch]) -> Split:
@@ -123,9 +135,9 @@ class CellSplitter:
         with restoring(parameters) as before, _without_dropout(cells):
             outputs = run_uncompiled(lambda: Call(self.network)(*batch))
             rows = zip(parameters, before, read_values(parameters), strict=True)
-            changed = [
-                item.name for item, old, new in rows if id(item) not in ignored and old.tobytes() != new.tobytes()
-            ]
+            written = [item for item, old, new in rows if old.tobytes() != new.tobytes()]
+            self._has_forward_state |= bool(written)
+            changed = [item.name for item in written if id(item) not in ignored]
             zeros = [Tensor(ops.zeros(leaf.shape, leaf.dtype).asnumpy()) for leaf in flatten_outputs(outputs)]
         if not (zeros and zeros[0].is_floating_point()):
             raise ProgramError(Reason.of("elastic_no_loss", where=self._locate(self.network) or self._where))
@@ -152,24 +164,55 @@ class CellSplitter:
         last = others[-1]
         keeps_shapes = _have_equal_shapes(first, last) or all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
         last_outputs = outputs if keeps_shapes else self._run_network(last)[0]
-        agreement = self._compare(CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1)))
+        comparison = CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1))
+        agreement = self._compare(comparison)
+        samples = list_samples(first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:])
+        if len(comparison.shapes) == 1 and self._ignores_shapes(first, *comparison.shapes):
+            stand_in.muster_scratch.expect_shapes(*comparison.shapes)
+        usage = run_uncompiled(lambda: comparison.find_usage(samples))
+        if self._has_forward_state:  # the further call would change it again
+            usage = replace(usage, calls_again=False)
         update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_outputs(agreement.outputs)))
         collectives = self.list_collectives() if self._workers > 1 else []
         for collective in collectives:
             collective.scratch = update.scratch
-        columns = [first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:]]
-        rules = CellRules(self._where, agreement, flatten_outputs(outputs), columns, self._workers, bool(collectives))
+        likes = flatten_outputs(outputs)
+        rules = CellRules(self._where, agreement, likes, samples, usage, self._workers, bool(collectives))
         update.muster_supervisor = UpdateSupervisor(update, rules)
         read_ratio = _create_reader(scale, loss_scale(update))
         is_scaled = isinstance(scale, Parameter) or read_ratio() != 1
+        read_scale = read_ratio if is_scaled else None
         program = Program(
-            ScriptLoss(self.network, read_ratio if is_scaled else None, sums_all=agreement.sums_all),
+            ScriptLoss(self.network, read_scale, sums_all=agreement.sums_all, full_size=agreement.full_size),
             lambda _: update,
             (),
             on_gradients=_create_divider(read_ratio, loss_scale(update)),
             extra_state=[scale] if isinstance(scale, Parameter) else [],
         )
-        return Split(program, agreement.outputs, update.muster_supervisor)
+        return Split(program, agreement.outputs, update.muster_supervisor, usage.unknown)
+
+    def _ignores_shapes(self, batch: Batch, shapes: Sequence[tuple[int, ...]]) -> bool:
+        """Return whether the cell reshapes columns after the first, and that changes neither the loss nor its gradient.
+
+        The rank passes the columns as they are. That matters if the loss broadcasts them.
+        """
+        if [*map(math.prod, shapes)] != [column.size for column in batch[1:]]:
+            return False
+        reshaped = [batch[0], *(column.reshape(shape) for column, shape in zip(batch[1:], shapes, strict=True))]
+        if _have_equal_shapes(batch, reshaped):
+            return False
+        pairs = zip(self._differentiate(batch), self._differentiate(reshaped), strict=True)
+        return all(
+            one.size == other.size and np.linalg.norm(one - other) <= 1e-5 * np.linalg.norm(one) for one, other in pairs
+        )
+
+    def _differentiate(self, batch: Batch) -> list[Array]:
+        """Return the network's outputs and gradients as vectors."""
+        cells = [cell for _, cell in self.network.cells_and_names()]
+        with restoring(list(self.network.get_parameters())), _without_dropout(cells):
+            discard_tape()  # MindSpore would continue from an earlier forward pass, at weights that have changed since
+            results = run_uncompiled(lambda: ms.value_and_grad(self.network, None, self._weights)(*batch))
+            return [leaf.asnumpy().astype(np.float64).ravel() for leaf in flatten_outputs(results)]
 
     def _compare(self, comparison: CellComparison) -> Agreement:
         """Compare in PyNative mode, which spares two compilations. A difference counts only in the script's mode."""

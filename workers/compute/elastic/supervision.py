@@ -6,7 +6,7 @@ result, so a *trial* runs the update on other values, compares the state, and un
 
 import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from workers.compute.device.arrays import (
     Value,
     fill,
     make_tensor,
+    read_scalars,
     read_tensor,
     read_tensors,
     view_tensor,
@@ -30,7 +31,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import write
 from workers.compute.elastic.cells import BACKWARD_PASSES, CALLS, OTHER_INPUTS, OTHER_WEIGHTS, CellUpdate
-from workers.compute.elastic.comparison import HALF_TOLERANCE, Agreement
+from workers.compute.elastic.comparison import HALF_TOLERANCE, Agreement, Samples, Usage, find_other_means
 from workers.compute.elastic.gradient_hooks import muting_hooks
 from workers.compute.engine.side_effects import Snapshot, has_changed, take_snapshot
 from workers.compute.engine.supervisor import Run, StepFacts
@@ -59,8 +60,9 @@ class CellRules:
     agreement: Agreement
     likes: Sequence[Tensor]
     """An example of each output of the network."""
-    columns: Sequence[Sequence[Tensor]]
-    """Two batches of equal shapes, without their first column."""
+    samples: Sequence[Samples]
+    """See `list_samples`."""
+    usage: Usage
     workers: int
     communicates: bool
 
@@ -78,11 +80,13 @@ def select_outputs(metrics: Mapping[str, float], count: int) -> Array:
     return np.array([metrics.get(f"output_{index}", metrics["loss"]) for index in range(count)], np.float32)
 
 
-def find_misuse(counts: Array, gradients: Array, floats: Sequence[bool], *, sums_all: bool) -> str:
+def find_misuse(
+    counts: Array, gradients: Array, floats: Sequence[bool], *, sums_all: bool, may_call_again: bool
+) -> str:
     """Return the code of what the stand-in cannot reproduce, or "". See `Scratch` for the arrays."""
     if counts[OTHER_INPUTS]:
         return "elastic_cell_inputs"
-    if counts[OTHER_WEIGHTS]:
+    if counts[OTHER_WEIGHTS] and not may_call_again:
         return "elastic_cell_weights"
     if not counts[CALLS]:
         return "elastic_cell_no_call"
@@ -90,7 +94,9 @@ def find_misuse(counts: Array, gradients: Array, floats: Sequence[bool], *, sums
         return "elastic_cell_gradients"
     if not counts[BACKWARD_PASSES] or not np.isfinite(gradients).all():  # the loss scale has overflowed
         return ""
-    means, slopes = gradients.reshape(2, -1)[:, floats]
+    if gradients[-1]:
+        return "elastic_cell_weights"
+    means, slopes = gradients[:-1].reshape(2, -1)[:, floats]
     errors = np.concatenate((means[1:] - (means[0] if sums_all else 0), slopes))
     return "elastic_cell_terms" if (np.abs(errors) > 1e-3 * abs(means[0])).any() else ""
 
@@ -122,6 +128,8 @@ class UpdateSupervisor:
         self._updates = 0
         self._follows_loss = False
         """Whether the loss has changed the update in a trial, so that each worker's loss must be tried in each step."""
+        self._first_scalars: tuple[int, dict[str, float]] = 0, {}
+        """This rank's first step, and the scalars of the state before it."""
 
     def apply(self, run: Run, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> None:
         """See Supervisor.apply."""
@@ -136,8 +144,10 @@ class UpdateSupervisor:
             self._step = facts.step
             write(self._scratch.values, select_outputs(aggregate_metrics(facts.records), len(self._floats)))
             self._updates += 1
-            if self._updates <= FIRST_TRIALS or facts.step % TRIAL_PERIOD == 0 or facts.is_last:
+            if self._updates <= FIRST_TRIALS or facts.step % TRIAL_PERIOD == 0 or facts.step == facts.last_step:
                 self._make_trials(begin_trials())
+            if self._rules.workers > 1 and not self._follows_loss and self._updates in (1, FIRST_TRIALS):
+                self._try_last_step(begin_trials, list_state(), facts.last_step)
             if self._follows_loss:
                 self._try_each_worker(begin_trials(), facts.records)
         self.means = self._run_checked(gradients)
@@ -147,7 +157,9 @@ class UpdateSupervisor:
     def _make_trials(self, trials: "Trials") -> None:
         """Check what the next update would depend on."""
         rules = self._rules
-        has_samples = bool(rules.columns[0]) or any(like.size > 1 for like in rules.likes)
+        has_samples = (
+            rules.usage.calls_again or bool(self._scratch.columns) or any(like.size > 1 for like in rules.likes)
+        )
         before = self._hash_python_state()
         expected = trials.record(SMALL)
         small = self._read_communicated()
@@ -158,20 +170,45 @@ class UpdateSupervisor:
         if rules.communicates:
             self._try_other_gradients(trials, small)
         if rules.workers > 1 and not self._follows_loss:
-            losses = (np.full(len(rules.likes), loss, np.float32) for loss in EXTREME_LOSSES)
-            self._follows_loss = any(self._differs(trials, expected, SMALL, row) for row in losses)
+            self._follows_loss = self._depends_on_loss(trials, expected)
             if self._follows_loss and self._updates > FIRST_TRIALS:  # the steps since the last trial are in doubt
                 self._refuse_loss()
 
     def _try_other_samples(self, trials: "Trials", expected: Outcome) -> None:
-        """Neither the update nor the cell's outputs may depend on the columns, or on single elements of an output."""
-        self._set_samples(1)
+        """Only the outputs that the callbacks do not get may depend on the samples, or on a call at other weights."""
+        real, *others = self._rules.samples
+        for samples in others:
+            self._scratch.set_samples(*samples)
+            try:
+                is_equal, means = trials.compare(SMALL, expected)
+            finally:
+                self._scratch.set_samples(*real)
+            if not (is_equal and find_other_means(means, expected.means) <= set(self._rules.usage.unknown)):
+                self._refuse(Reason.of("elastic_cell_samples"))
+
+    def _depends_on_loss(self, trials: "Trials", expected: Outcome) -> bool:
+        losses = (np.full(len(self._floats), loss, np.float32) for loss in EXTREME_LOSSES)
+        return any(self._differs(trials, expected, SMALL, row) for row in losses)
+
+    def _try_last_step(self, begin_trials: Callable[[], "Trials"], state: Mapping[str, Value], last_step: int) -> None:
+        """Find a threshold for the loss that a step counter turns on later, so that no step before it is in doubt."""
+        names = [name for name, value in state.items() if value.size == 1]
+        scalars = dict(zip(names, read_scalars([state[name] for name in names]), strict=True))
+        if self._updates == 1:
+            self._first_scalars = self._step, scalars
+            return
+        first_step, first = self._first_scalars
+        counters = [name for name, value in first.items() if scalars.get(name) == value + self._step - first_step]
+        saved = [(state[name], state[name].copy()) for name in counters]
         try:
-            is_equal, means = trials.compare(SMALL, expected)
+            for name in counters:
+                fill(state[name], scalars[name] + last_step - self._step)
+            trials = begin_trials()
+            with suppress(ProgramError):  # the step that really does this is refused
+                self._follows_loss = self._depends_on_loss(trials, trials.record(SMALL))
         finally:
-            self._set_samples(0)
-        if not (is_equal and np.allclose(means, expected.means, rtol=1e-3, atol=1e-2, equal_nan=True)):
-            self._refuse(Reason.of("elastic_cell_samples"))
+            for value, old in saved:
+                value[...] = old
 
     def _try_other_gradients(self, trials: "Trials", small: float) -> None:
         """The input of the collectives must be affine in the gradient, or averaging earlier would change it."""
@@ -217,7 +254,10 @@ class UpdateSupervisor:
             raise
         finally:
             scratch.is_updating = False
-        if code := find_misuse(counts, output_gradients, self._floats, sums_all=agreement.sums_all):
+        calls_again = self._rules.usage.calls_again
+        if code := find_misuse(
+            counts, output_gradients, self._floats, sums_all=agreement.sums_all, may_call_again=calls_again
+        ):
             self._refuse(Reason.of(code))
         return means[1:].copy()
 
@@ -237,14 +277,6 @@ class UpdateSupervisor:
 
     def _read_communicated(self) -> float:
         return float(read_tensor(self._scratch.communicated))
-
-    def _set_samples(self, index: int) -> None:
-        scratch = self._scratch
-        for target, source in zip(
-            (*scratch.columns, *scratch.originals), 2 * [*self._rules.columns[index]], strict=True
-        ):
-            view_tensor(target)[...] = view_tensor(source)
-        write(scratch.spread, np.array(index, np.float32))
 
     def _hash_python_state(self) -> Mapping[str, Any]:
         """A graph can set attributes too. In PyNative mode, the rank compares them around each update."""

@@ -4,19 +4,24 @@ They are compared before and after each call of the user's callbacks. The bulk o
 between two steps of an epoch it is compared only if a callback can reach it, and large arrays are read-only instead.
 """
 
+import dis
 import os
 import sys
 from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore import dataset as ds
 
+from workers.common.messages.reason import Reason
 from workers.compute.elastic.callbacks import CallbackLoop
 from workers.compute.elastic.interception import TrainCall
+from workers.compute.elastic.observers import is_observing_hook
 from workers.compute.elastic.readings import (
     MISSING,
     CellTables,
@@ -35,7 +40,7 @@ from workers.compute.script.objects import DATASET_PARTS, describe, describe_ref
 from workers.compute.script.state import list_names_in_code
 from workers.numerics.state import Array
 from workers.snapshot.graph import ObjectGraph
-from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, State, attributes
+from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, State, attributes, is_project_file, nested_code
 
 PROTECTED_BYTES = 16 << 20
 """A larger array is read-only while callbacks run."""
@@ -73,6 +78,9 @@ class TrainingObjects:
         """The ids of the dicts to which the training adds keys."""
         self._initialized: set[tuple[int, Any]] = set()
         """The attributes that the first forward passes have set."""
+        self._notes: dict[str, Reason] = {}
+        """The warnings about accepted changes, by their labels."""
+        self._noted: set[str] = set()
 
     def begin(self, loop: CallbackLoop) -> None:
         """Begin to watch, on the rank that runs the callbacks."""
@@ -85,6 +93,7 @@ class TrainingObjects:
         self._cells = CellTables(self.graph)
         self._learn_from_startup()
         reached, self._callback_names = _find_reached(loop.custom, self.graph)
+        self._may_stop = "request_stop" in self._callback_names
         self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, describe_outline), reached)
         if self.names.isdisjoint(("environ", "getenv")):
             self._step_keys.remove((self.graph.paths[id(os.environ)], 0))
@@ -113,10 +122,18 @@ class TrainingObjects:
         with _protecting(self._protected):
             yield changed
         for change in self._poll(is_between_epochs):
-            if self._is_read(change):
+            if code := self._find_excuse(change):
+                self._notes.setdefault(change.label, Reason.of(code, what=change.label))
+            elif self._is_read(change):
                 changed.append(change.label)
             elif change.is_entry:  # it is an old key from now on
                 self._scratch.add((id(change.owner), change.member))
+
+    def take_notes(self) -> list[Reason]:
+        """Return the warnings that have not been returned before."""
+        notes = [note for label, note in self._notes.items() if label not in self._noted]
+        self._noted.update(self._notes)
+        return notes
 
     @property
     def protects_arrays(self) -> bool:
@@ -136,6 +153,29 @@ class TrainingObjects:
         is_name = isinstance(change.member, str) and change.member.isidentifier()
         if change.is_entry and change.old is MISSING and not (is_name and self._is_record(change.owner)):
             self._caches.add(id(change.owner))
+
+    def _find_excuse(self, change: Change) -> str:
+        """Return the code of a warning if the code shows a change to be harmless, which is no proof."""
+        if (id(change.owner), change.member) in self._scratch:
+            return ""
+        if change.is_entry:
+            return "elastic_unread_entry" if self._is_unread_entry(change) else ""
+        if isinstance(change.owner, nn.Cell) and change.member is MISSING and not self._may_stop:
+            hooks = [each for each in (*change.old, *change.new) if change.old.count(each) != change.new.count(each)]
+            if hooks and all(is_observing_hook(each, self.names) for each in hooks):
+                return "elastic_observing_hook"
+        return ""
+
+    def _is_unread_entry(self, change: Change) -> bool:
+        """Return whether this is an existing entry of a dict from which the training reads only other keys by name."""
+        key = change.member
+        if change.old is MISSING or not isinstance(key, str) or key in self.names or key in self._strings:
+            return False
+        if id(change.owner) in self._caches or self._is_private_to_library(change.key[0]):
+            return False
+        if not self._is_named(change.key[0]):
+            return True
+        return self._is_record(change.owner) and not _iterates(self.graph, change.key[0].rpartition(".")[2])
 
     def _is_read(self, change: Change) -> bool:
         owner = change.owner
@@ -182,6 +222,15 @@ class TrainingObjects:
         if not name.isidentifier() or name == "cell_contents" or name in self.names:
             return True
         return any(name in list_names_in_class(kind) for kind in set(map(type, self.graph.objects.values())))
+
+
+def _iterates(graph: ObjectGraph, name: str) -> bool:
+    """Return whether the user's code applies `items`, `values`, a loop or `**` to something of this name."""
+    codes = (item.__code__ for item in graph.objects.values() if isinstance(item, FunctionType))
+    parts = (part for code in codes if is_project_file(code.co_filename) for part in nested_code(code))
+    pairs = (pair for part in parts for pair in pairwise(dis.get_instructions(part)))
+    uses = (use for load, use in pairs if load.argval == name or not name.isidentifier())
+    return any(use.opname in ("GET_ITER", "DICT_MERGE") or use.argval in ("items", "values", "keys") for use in uses)
 
 
 def _describe_training(item: Any) -> Node:

@@ -18,7 +18,7 @@ class StepFacts:
     """The step whose update comes next, counted from 1."""
 
     step: int
-    is_last: bool
+    last_step: int
     records: StepRecords
 
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import mindspore as ms
 from mindspore import Tensor, context, ops
-from mindspore._c_expression import MSContext
+from mindspore._c_expression import MixedPrecisionType, MSContext
 from mindspore.ops import primitive
 
 
@@ -54,6 +54,16 @@ def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
 def get_mode() -> int:
     """Return the execution mode as a cell's call reads it. `get_context` takes as long as launching a kernel."""
     return int(context._get_mode())
+
+
+@contextmanager
+def ignoring_precision() -> Iterator[None]:
+    """Keep the types of operands within the context. In a cell with `to_float`, MindSpore casts those of each call."""
+    ms.nn.cell._pynative_executor.set_mixed_precision_type(MixedPrecisionType.NOTSET)
+    try:
+        yield
+    finally:
+        ms.nn.cell._pynative_executor.set_mixed_precision_type(MixedPrecisionType.NOTSET, False)
 
 
 def discard_tape() -> None:

@@ -137,7 +137,7 @@ class JobStep:
     batches: Sequence[WorkerBatch]
     before: Mapping[str, StateRecord]
     after: Mapping[str, StateRecord]
-    reported: Sequence[float] | None
+    reported: Sequence[float | None] | None
     """None if the callbacks were not called for this step."""
 
 
@@ -158,7 +158,7 @@ class StepComparison:
                 self._job[key] = after - read_sketch(job.before[key])
                 rounding = ROUNDING_STEPS * PRECISIONS.get(job.after[key].dtype, 0.0) * norm(after)
                 self._allowed[key] = tolerance.tensor * norm(values) + rounding + MIN_DISTANCE
-            elif job.reported is not None and key < len(job.reported):
+            elif job.reported is not None and key < len(job.reported) and job.reported[key] is not None:
                 self._job[key] = np.array([job.reported[key]])
                 self._allowed[key] = tolerance.loss * norm(values) + MIN_OUTPUT_DISTANCE
 

@@ -460,7 +460,7 @@ static int wrap_closedir(DIR *folder) {
 
 static bool is_inherited(void) { return get_mode() == COPY_ON_WRITE; }
 
-static int redirect_program(const char **path, bool searches, struct place *place) {
+static int redirect_program(const char **path, bool searches, char *const arguments[], struct place *place) {
     char candidate[PATH_MAX];
     if (!searches || strchr(*path, '/')) {
         if (redirect(AT_FDCWD, path, true, INSPECT, place)) return -1;
@@ -475,7 +475,7 @@ static int redirect_program(const char **path, bool searches, struct place *plac
         if (place->is_redirected) *path = locate(place);
     }
     if (sys_access(locate(place), X_OK)) return -1;
-    return admit_program(place->path, locate(place)) ? 0 : fail(EACCES);
+    return admit_program(place->path, locate(place), arguments) ? 0 : fail(EACCES);
 }
 
 #define PREPARE_PROGRAM(searches, failure)                              \
@@ -483,7 +483,8 @@ static int redirect_program(const char **path, bool searches, struct place *plac
     char *extended[count_strings(environment) + 3];                     \
     char text[measure_preload(environment)];                            \
     if (is_inherited() && *path) {                                      \
-        if (redirect_program(&path, searches, &place)) return failure;  \
+        if (redirect_program(&path, searches, arguments, &place))       \
+            return failure;                                             \
         add_preload(environment, extended, text);                       \
         environment = extended;                                         \
     }

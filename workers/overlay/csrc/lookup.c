@@ -76,7 +76,7 @@ static bool is_within(const char *path, const char *folder) {
     return !strncmp(path, folder, length) && (path[length] == '/' || !path[length]);
 }
 
-static bool has_target(const char *link, const char *marker) {
+bool has_target(const char *link, const char *marker) {
     char target[32];
     long length = sys_readlink(link, target, sizeof target);
     return length == (long)strlen(marker) && !memcmp(target, marker, length);

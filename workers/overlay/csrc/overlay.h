@@ -29,7 +29,7 @@ enum layer { REAL, PRIVATE, SHARED };
 enum event {
     MISSED = 'N', LISTED = 'L', READ = 'R',
     CREATED = 'C', TRUNCATED = 'T', WRITTEN = 'W', APPENDED = 'A', PERMITTED = 'P', REMOVED = 'D',
-    BLOCKED = 'B',
+    BLOCKED = 'B', UNWRAPPED = 'U', EXPOSED = 'E',
 };
 
 // The result of a path lookup.
@@ -82,6 +82,7 @@ extern char overlay_folder[PATH_MAX];
 enum mode get_mode(void);
 void record(enum event event, const char *path, long size);
 bool strip_upper(char *path);
+bool has_target(const char *link, const char *marker);
 int look_up(int folder, const char *path, bool follows, struct place *place);
 const char *locate(const struct place *place);
 int list_folder(struct place *place, struct listing *list);
@@ -95,7 +96,7 @@ int link_entry(struct place *from, struct place *to);
 void share_new(const char *path);
 
 // programs.c
-bool admit_program(const char *path, const char *actual);
+bool admit_program(const char *path, const char *actual, char *const arguments[]);
 size_t count_strings(char *const strings[]);
 size_t measure_preload(char *const environment[]);
 void add_preload(char *const environment[], char *extended[], char *text);

@@ -1,4 +1,4 @@
-// Child programs, which get the overlay through LD_PRELOAD. A program that would ignore it does not start.
+// Child programs, which get the overlay through LD_PRELOAD. A program that ignores it uses the real files.
 #include "overlay.h"
 
 #include <dlfcn.h>
@@ -41,12 +41,65 @@ static bool accepts_preload(const char *actual) {
     return false;  // statically linked
 }
 
-bool admit_program(const char *path, const char *actual) {
+// Let the view show a path's real entry, beside its private ones. With `is_deep`, do so for all below it too.
+// `upper` ends with `path`, and has room for more.
+static void expose_entry(char *upper, const char *path, bool is_deep) {
+    struct stat status;
+    if (has_target(upper, ABSENT_MARKER)) sys_unlink(upper, 0);
+    if (sys_lstat(upper, &status)) {
+        sys_symlink(REAL_MARKER, upper);  // its parent may be closed
+        return;
+    }
+    if (!S_ISDIR(status.st_mode)) return;
+    bool was_private = !(status.st_mode & MERGED_BIT);
+    if (was_private) sys_mkdir(path, status.st_mode & 0777);  // the program expects the script's new folder
+    if (!was_private && !is_deep) return;
+    sys_chmod(upper, MERGED_BIT | S_IRWXU | (is_deep ? 0 : CLOSED_BIT));
+    _Alignas(struct dirent64) char buffer[2048];
+    struct listing batch = {buffer};
+    size_t length = strlen(upper);
+    int folder = sys_open(upper, O_RDONLY | O_DIRECTORY, 0);
+    for (long size; (size = syscall(SYS_getdents64, folder, buffer, sizeof buffer)) > 0;) {
+        batch.size = size;
+        FOR_EACH(entry, batch) {
+            if (is_dots(entry->d_name) || strlen(path) + strlen(entry->d_name) + 2 > PATH_MAX) continue;
+            sprintf(upper + length, "/%s", entry->d_name);
+            if (was_private) record(CREATED, path, 0);  // a merged folder is not published as a whole
+            if (is_deep) expose_entry(upper, path, true);
+            upper[length] = 0;
+        }
+    }
+    close(folder);
+}
+
+// Show what a program writes to an absolute path among its arguments, also in the form --option=PATH.
+static void expose_argument(const char *argument) {
+    struct place place;
+    const char *value = *argument == '/' ? argument : strstr(argument, "=/");
+    if (!value || (look_up(AT_FDCWD, value + (*value == '='), true, &place) && errno != ENOENT)) return;
+    if (place.layer == SHARED || !place.path[1]) return;
+    record(EXPOSED, place.path, place.exists && S_ISREG(place.status.st_mode));
+    for (char *end = place.path; (end = strchr(end + 1, '/'));) {
+        char parent[sizeof place.upper];
+        *(char *)mempcpy(parent, place.upper, end - place.upper) = 0;
+        expose_entry(parent, parent + (place.path - place.upper), false);
+    }
+    expose_entry(place.upper, place.path, true);
+}
+
+bool admit_program(const char *path, const char *actual, char *const arguments[]) {
     for (const char *const *name = TRUSTED; *name; name++)
         if (!strcmp(strrchr(path, '/') + 1, *name)) return true;
     if (accepts_preload(actual)) return true;
-    record(BLOCKED, path, 0);
-    return false;
+    size_t count = count_strings(arguments);
+    for (size_t index = 0; index < count; index++) {
+        if (strcmp(basename(arguments[index]), "rm")) continue;
+        record(BLOCKED, path, 0);  // as in `sudo rm`, which a later run would apply to the job's output
+        return false;
+    }
+    record(UNWRAPPED, path, 0);
+    for (size_t index = 1; index < count; index++) expose_argument(arguments[index]);
+    return true;
 }
 
 size_t count_strings(char *const strings[]) {
