@@ -86,4 +86,88 @@ def test_the_callbacks_random_numbers_depend_on_neither_ranks_nor_failures(tmp_p
     draws, again = (json.loads(read_files(tmp_path / name)["seen.json"])["losses"] for name in ("alone", "crashed"))
     assert draws == again
     assert [each[0] for each in draws[9:]] == np.random.RandomState(7).rand(12).tolist()
-    assert all(len(set(column)) > 7 for column in zip(*draws[:9], strict=True))
+    counts = [len(set(column)) for column in zip(*draws[:9], strict=True)]
+    assert counts.pop(2) == 1  # MindSpore's shuffles follow the script's seed
+    assert min(counts) > 7
+
+
+LOOP_SCRIPT = """
+import sys
+
+import mindspore as ms
+import numpy as np
+from mindspore import nn
+
+ms.set_seed(1)
+table = np.random.rand(20, 4).astype("float32")
+resize = ms.dataset.vision.Resize(2)
+
+
+class Samples:
+    reads = 0
+
+    def __len__(self):
+        return len(table)
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return table[index, :2], table[index, 2:]
+
+
+def log(*values):
+    with open("log.txt", "a") as file:
+        print(*values, file=file)
+
+
+class Resuming(ms.Callback):
+    def on_train_begin(self, context):
+        context.original_args().cur_step_num = 100
+
+    def on_train_epoch_begin(self, context):
+        if context.original_args().cur_epoch_num == 3:
+            context.request_stop()
+
+    def on_train_epoch_end(self, context):
+        params = context.original_args()
+        resize(np.zeros((4, 4, 3), np.uint8))
+        log(params.cur_epoch_num, params.cur_step_num, params.train_dataset_element[0].asnumpy().shape)
+        log([row.tolist() for row, _ in held_out.create_tuple_iterator(num_epochs=1, output_numpy=True)])
+
+
+class Mixing(ms.Callback):
+    def on_train_step_begin(self, context):
+        params = context.original_args()
+        if params.cur_step_num == 103:
+            params.train_dataset_element[0] *= 2
+
+
+data, held_out = ms.dataset.GeneratorDataset(Samples(), ["x", "y"], shuffle=False).split([0.8, 0.2])
+data = data.batch(4).repeat(None if "endless" in sys.argv else 1)
+network = nn.Dense(2, 2)
+callbacks = [Resuming(), Mixing()] if "mixing" in sys.argv else [Resuming()]
+ms.Model(network, nn.MSELoss(), nn.SGD(network.trainable_params(), 0.1)).train(4, data, callbacks)
+if "--out" in sys.argv:
+    with open(sys.argv[-1], "w") as file:
+        file.write("{}")
+"""
+
+
+@pytest.fixture
+def loop_project(tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "train.py").write_text(LOOP_SCRIPT)
+    return project
+
+
+def test_a_held_out_split_a_step_offset_and_a_stop_at_an_epochs_start_are_as_in_plain_mindspore(tmp_path, loop_project):
+    train_plain(tmp_path / "plain", project=loop_project)
+    train_elastic(tmp_path, project=loop_project)
+    assert read_files(tmp_path)["log.txt"] == (tmp_path / "plain/log.txt").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("option", "code", "step"), [("mixing", "elastic_callback_batch", 3), ("endless", "elastic_endless_repeat", 4)]
+)
+def test_an_edited_batch_and_an_epoch_that_only_a_callback_ends_are_refused(tmp_path, loop_project, option, code, step):
+    with pytest.raises(LocalFailed, match=pattern(code, step=str(step))):
+        train_elastic(tmp_path, option, project=loop_project)

@@ -1,7 +1,9 @@
 """Data that changes with what has been read is refused, from whichever epoch on. Other state is accepted."""
 
+import functools
 import itertools
 import logging
+import multiprocessing
 import time
 
 import numpy as np
@@ -40,6 +42,10 @@ class Source:
         self.counts = [0] * ROWS
         self.seen = []
         self.cache = {}
+        self.shared = multiprocessing.Value("i", 0)
+        self.order = [*map(str, range(8))]
+        self.slots = [None] * ROWS
+        self.draw = functools.cache(lambda index: np.random.rand())
         self.ticks = itertools.count()
 
     def __len__(self):
@@ -96,6 +102,30 @@ def count_for_one_epoch(source, index):
     return source.calls // ROWS == LATE
 
 
+def count_in_shared_memory(source, index):
+    source.shared.value += 1
+    return source.shared.value > LATE * ROWS
+
+
+def reorder_after_last_row(source, index):
+    if index == ROWS - 1:
+        source.order.append(source.order.pop(0))
+    return int(source.order[0])
+
+
+def cache_in_dict(source, index):
+    return source.cache.setdefault(index, np.random.rand())
+
+
+def cache_in_slots(source, index):
+    source.slots[index] = source.slots[index] or np.random.rand()
+    return source.slots[index]
+
+
+def cache_by_decorator(source, index):
+    return source.draw(index)
+
+
 def keep_statistics(source, index):
     source.calls += 1
     source.visits[index] += 1
@@ -114,6 +144,8 @@ SCHEDULES = {
     count_by_length: "seen",
     count_with_iterator: "ticks",
     count_for_one_epoch: "calls",
+    count_in_shared_memory: "shared",
+    reorder_after_last_row: "order",
 }
 
 
@@ -167,6 +199,14 @@ def test_a_dataset_callback_is_refused_only_if_it_can_change_the_data():
         with pytest.raises(ProgramError) as caught:
             check(rows(callback))
         assert error_code(Reason.from_error(caught.value).parts) == "elastic_dataset_callback"
+
+
+def test_a_cache_is_refused_only_if_it_keeps_random_results():
+    for function in (cache_in_dict, cache_in_slots, cache_by_decorator):
+        with pytest.raises(ProgramError, match=pattern("elastic_data_cache")):
+            check(ds.GeneratorDataset(Source(function), ["a"]))
+    cached = Source(lambda source, index: source.cache.setdefault(index, index) + np.random.rand())
+    check(ds.GeneratorDataset(cached, ["a"]))
 
 
 def test_caches_and_statistics_are_accepted():

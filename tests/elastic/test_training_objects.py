@@ -1,7 +1,9 @@
 """What a callback changes is named at once if the training could read it, at any step."""
 
 import argparse
+import multiprocessing
 import os
+import threading
 from types import SimpleNamespace
 
 import numpy as np
@@ -40,11 +42,14 @@ class Samples:
         self.medium = np.zeros(1 << 16, np.float32)
         self.files = [str(index) for index in range(1000)]
         self.banned = {}
+        self.shift = multiprocessing.Value("i", 0)
+        self.is_late = threading.Event()
 
     def __len__(self):
         return 4
 
     def __getitem__(self, index):
+        index += self.shift.value + self.is_late.is_set()
         return self.large[index, :2] + self.medium[index] + int(self.files[index]) * (index not in self.banned)
 
 
@@ -98,6 +103,8 @@ CHANGES = {
     "terms['second']": lambda s: s.terms.update(second=2.0),
     "terms['first']": lambda s: s.terms.update(first=2.0),
     "banned[3]": lambda s: s.samples.banned.update({3: True}),
+    "shift.value": lambda s: setattr(s.samples.shift, "value", 1),
+    "is_late.is_set": lambda s: s.samples.is_late.set(),
     "stages": lambda s: s.stages.insert(0, 2.0),
     "frozen": lambda s: s.frozen.add("b"),
     "closed": lambda s: s.closed.insert(0, 2.0),
@@ -156,6 +163,25 @@ def test_an_unread_entry_and_an_observing_hook_are_each_named_once_in_a_warning(
     assert watch(training, observe, reach) == training.take_notes() == []
     for hook in (clear_output, set_factor):
         assert watch(training, lambda s, hook=hook: s.network.dense.register_forward_hook(hook), reach)
+
+
+def test_a_value_that_the_network_writes_and_a_callback_reads_is_named_in_a_warning():
+    def report(script):
+        return script.network.last
+
+    reach, training = start(report)
+    assert watch(training, report, reach) == []
+    assert [*map(kind_of, training.take_notes())] == ["elastic_partial_value"]
+
+
+def test_only_an_iterator_that_outlives_the_callback_is_named_in_a_warning():
+    data = ms.dataset.GeneratorDataset(lambda: iter(np.zeros((4, 1))), ["x"]).batch(2)
+    reach, training = start(print)
+    watch(training, lambda _: next(data.create_tuple_iterator(num_epochs=1)), reach)
+    assert training.take_notes() == []
+    watch(training, next, kept := data.create_tuple_iterator(num_epochs=1))
+    kept.stop()
+    assert [*map(kind_of, training.take_notes())] == ["elastic_kept_iterator"]
 
 
 def test_a_large_array_and_its_views_are_read_only_in_callbacks():

@@ -120,6 +120,16 @@ class ScriptPipeline(Pipeline):
         return rows
 
     @property
+    def seed(self) -> int:
+        """The seed of mindspore.dataset at the training call."""
+        return self._seed
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether it ends with a repeat() without a count."""
+        return any(isinstance(each, operations.RepeatDataset) and each.count < 0 for each in self._batches)
+
+    @property
     def runs_user_code(self) -> bool:
         """Whether Python code, which could keep state, takes part in selecting or reading the rows."""
         has_sampler = any(isinstance(each, ds.Sampler) for each in _list_samplers(self._root))

@@ -48,6 +48,7 @@ class CallbackGuard:
         is_between_epochs = is_entering or self._loop.is_epoch_end(step)
         watching: AbstractContextManager[list[str]] = nullcontext([])
         if not rank_state.is_done:  # what the last callbacks change cannot affect a step
+            self._loop.prefetch(step)
             watching = self._training.watching(is_between_epochs=is_between_epochs)
         with watching as objects, self.lending(generation):
             try:

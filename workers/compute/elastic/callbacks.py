@@ -23,15 +23,17 @@ from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import World
 from workers.compute.internals import training_loop
 from workers.compute.rng.dropout import KEY_PREFIX
+from workers.compute.script.cells import to_array
 from workers.compute.script.objects import describe_references
 from workers.compute.script.state import list_names_in_code
 from workers.data.script_data import WorkerData
 from workers.numerics.metrics import EVALUATION_PREFIX
-from workers.snapshot.graph import ObjectGraph
+from workers.snapshot.graph import ObjectGraph, array_digest
 
 OBSERVERS = "LossMonitor", "TimeMonitor", "ModelCheckpoint", "History", *training_loop.LOOP_CALLBACKS
 """MindSpore's callbacks that neither change nor stop the training."""
 STEP_METHODS = "step_begin", "step_end", "on_train_step_begin", "on_train_step_end"
+BEGIN_METHODS = "begin", "epoch_begin", "on_train_begin", "on_train_epoch_begin"
 EPOCH_METHODS = "epoch_end", "on_train_epoch_end"
 
 
@@ -63,16 +65,18 @@ class CallbackLoop:
         self._epoch_steps = call.sink_size or data.batch_count
         self.pass_steps = data.dataset.count_pass_steps()
         self.read_batch = read_batch
+        self._prefetched: dict[int, Any] = {}
         self._manager = call.arguments["list_callback"]
         self._params = call.arguments["cb_params"]
         self._is_sink = call.sink_size is not None
         self._stride = self._epoch_steps if self._is_sink and is_graph_mode() else 1
         """The steps between two calls of a step callback."""
         self.context = train.RunContext(self._params)
-        self.memory = SimpleNamespace(generators=None, modes=())
-        """What the callbacks have left in the global generators and the cells. It is stored with their own state."""
+        self.memory = SimpleNamespace(generators=None, modes=(), step_offset=0)
+        """What the callbacks have left in the global generators, the cells and `cur_step_num`. It is stored too."""
+        self._step_number = self._params.cur_step_num
         self.context.muster_memory = self.memory
-        self.generators = CallbackGenerators(seed, self.memory)
+        self.generators = CallbackGenerators(seed, data.dataset.seed, self.memory)
         self.items = training_loop.list_callbacks(self._manager)
         self.custom = [item for item in self.items if not _is_observer(item)]
         self._has_custom_steps = any(_overrides(item, STEP_METHODS) for item in self.custom)
@@ -83,6 +87,10 @@ class CallbackLoop:
         self._reads_outputs = "net_outputs" in names
         self.may_stop = "request_stop" in names
         """Whether the user's own code may stop the training."""
+        # After a stop that is requested when an epoch begins, MindSpore still runs one step.
+        self._has_custom_steps |= self.may_stop and any(_overrides(item, BEGIN_METHODS) for item in self.custom)
+        self._awaits_stop = data.dataset.is_endless and not self._is_sink and self.may_stop and self._has_custom_steps
+        """Whether only a callback would end the first epoch in plain MindSpore."""
         self.metrics: dict[str, float] = {}
         """Of the evaluations since `take_results`."""
         self.has_read_weights = False
@@ -120,6 +128,11 @@ class CallbackLoop:
             return bool(self.custom) or self.call.arguments["valid_infos"][0] is not None
         return self._has_custom_steps and self._stride == 1
 
+    def prefetch(self, step: int) -> None:
+        """Read the batch that a boundary gives its callbacks, so that they are not blamed for what reading changes."""
+        if self._reads_batches and step not in self._prefetched:
+            self._prefetched = {step: self.read_batch(step)}
+
     def begin(self) -> None:
         """Begin the training."""
         self._params.dataset_sink_mode = self._is_sink
@@ -127,16 +140,19 @@ class CallbackLoop:
             self._params.sink_size = self.call.sink_size
         with self.generators.lending(BEGIN):
             self._manager.on_train_begin(self.context)
+        self._follow_step_number()
 
     def cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         """Run the callbacks of a boundary, and return whether they stop the training. The first has no outputs."""
         may_draw = build_outputs is None or self.runs_user_code(step)
         with self.generators.lending(step) if may_draw else nullcontext():
+            self._step_number = self._params.cur_step_num  # a snapshot may have been restored
             sys.setprofile(self._watch_call)
             try:
                 return self._cross(step, build_outputs, is_last=is_last)
             finally:
                 sys.setprofile(None)
+                self._follow_step_number()
 
     def _cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         is_due = step % self._stride == 0
@@ -179,17 +195,34 @@ class CallbackLoop:
 
     def _begin_step(self, index: int) -> None:
         params = self._params
-        params.cur_step_num = (index // self._stride + 1) * self._stride
+        self._follow_step_number()
+        self._step_number = (index // self._stride + 1) * self._stride + self.memory.step_offset
+        params.cur_step_num = self._step_number
         step_in_epoch = (params.cur_step_num - 1) % self._epoch_steps + 1
         training_loop.set_position(self.call.model, params.cur_epoch_num, step_in_epoch)
-        if self._reads_batches:
-            watch = sys.getprofile()
-            sys.setprofile(None)  # the loader's own checks visit the network
-            with self.generators.ignoring_seeds():
-                params.train_dataset_element = self.read_batch(index)
-            sys.setprofile(watch)
-        self._manager.on_train_step_begin(self.context)
+        with self._lending_batch(index) if self._reads_batches else nullcontext():
+            self._manager.on_train_step_begin(self.context)
         training_loop.resume_training_mode(self.call.model)
+
+    def _follow_step_number(self) -> None:
+        """MindSpore only increments `cur_step_num`, so a callback may set it, as to continue an earlier run's count."""
+        self.memory.step_offset += self._params.cur_step_num - self._step_number
+        self._step_number = self._params.cur_step_num
+
+    @contextmanager
+    def _lending_batch(self, index: int) -> Iterator[None]:
+        """Raise ProgramError if the callbacks edit the batch, on which MindSpore's loop would then train."""
+        watch = sys.getprofile()
+        sys.setprofile(None)  # the loader's own checks visit the network
+        with self.generators.ignoring_seeds():
+            batch = self._prefetched.pop(index, None) or self.read_batch(index)
+        sys.setprofile(watch)
+        self._params.train_dataset_element = batch
+        is_checked = self._has_custom_steps and not self._is_sink
+        before = _digest_batch(batch) if is_checked else None
+        yield
+        if is_checked and _digest_batch(batch) != before:
+            raise ProgramError(Reason.of("elastic_callback_batch", names=self.name_custom(), step=index + 1))
 
     def wrap_network(self) -> None:
         """Give the callbacks the training cell as MindSpore does from the first step on."""
@@ -205,6 +238,8 @@ class CallbackLoop:
         stops_now = self.context.get_stop_requested() and not self._is_sink
         if not (stops_now or self.is_epoch_end(step)):
             return False
+        if self._awaits_stop and not stops_now:
+            raise ProgramError(Reason.of("elastic_endless_repeat", where=self.call.where, step=step))
         training_loop.validate_epoch(self.call.model, self.call.arguments)
         self.has_read_weights |= self._has_custom_epochs  # a compiled function could read them unnoticed
         self._manager.on_train_epoch_end(self.context)
@@ -245,6 +280,10 @@ def refuse_callbacks(call: TrainCall) -> None:
             raise ProgramError(Reason.of("elastic_best_weights", where=call.where))
     if call.arguments["train_dataset"].get_init_step():
         raise ProgramError(Reason.of("elastic_initial_step", where=call.where))
+
+
+def _digest_batch(batch: Sequence[Any]) -> list[bytes | None]:
+    return [array_digest(to_array(column)) if isinstance(column, Tensor) else None for column in batch]
 
 
 def _name_outputs(positions: Sequence[int]) -> str:

@@ -2,15 +2,16 @@
 
 Each rank reads only its part of the data, so a counter in a source or a transform runs slower than in plain MindSpore,
 and may never reach the value at which a schedule begins. Before the training, Muster therefore finds the counters that
-reading advances, gives them the values of later steps, and reads the first batch again.
+reading advances, gives them the values of later steps, and reads the first batch again. A cache must likewise not
+decide a sample, since each rank fills its own.
 """
 
 import dis
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import _lru_cache_wrapper, partial
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType
@@ -33,7 +34,7 @@ from workers.data.structure import list_dataset_callbacks
 from workers.numerics.state import Array
 from workers.program import Program
 from workers.snapshot.graph import ObjectGraph
-from workers.snapshot.nodes import Node, is_project_file
+from workers.snapshot.nodes import Node, State, is_project_file
 from workers.snapshot.nodes import describe as describe_plainly
 
 GEOMETRIC_TRIALS = 12
@@ -41,6 +42,7 @@ MAX_EVEN_TRIALS = 64
 MAX_ARRAY_BYTES = 1 << 20
 MAX_LIST_LENGTH = 10_000_000
 MAX_MEASURED_ROWS = 20_000
+CACHE_TRIAL_ROWS = 32
 EXTRA_PASSES = 8
 """Muster's own checks read some rows again, such as the first, by which a source may count its passes."""
 MUSTER_FOLDER = f"{Path(__file__).parents[2]}/"
@@ -88,6 +90,7 @@ def refuse_data_state(dataset: ScriptPipeline, cell: Any, steps: int, where: Rea
                 if isinstance(source, PythonSource) and isinstance(source.source, GeneratedRows):
                     _check_generator(source.source, source.origin, passes)
             if dataset.runs_user_code:
+                _check_caches(dataset)
                 _check_counters(dataset, steps * len(dataset.worker_pipelines), passes)
     except ProgramError as error:
         raise ProgramError(Reason.of("elastic_data", where=where, why=Reason.from_error(error))) from error
@@ -113,6 +116,51 @@ def _check_generator(rows: GeneratedRows, generator: Any, passes: int) -> None:
     rows.has_state = has_state
 
 
+def _check_caches(dataset: ScriptPipeline) -> None:
+    """Read rows after a read with another seed, undo both, and read them again. A cached augmentation differs."""
+    _read_batches(dataset, [0], 0)  # every rank creates the same objects in its first read
+    count = -(-len(dataset) // dataset.batch_size)
+    read = partial(_read_batches, dataset, range(count // 2, count)[: -(-CACHE_TRIAL_ROWS // dataset.batch_size)])
+    graph = ObjectGraph({"dataset": dataset.original}, _describe_caches)
+    read(1)
+    if not _list_cached(list_changes(graph, read_baseline(graph), read_objects(graph))):
+        return
+    cached = read(0)
+    if not are_equal(read(0), cached):  # a counter or an own RNG, which have their own checks
+        return
+    changes = list(list_changes(graph, read_baseline(graph), read_objects(graph)))
+    for change in changes:
+        _undo(graph, change)
+    if not are_equal(read(0), cached):
+        raise ProgramError(Reason.of("elastic_data_cache", names=abridge(_list_cached(changes))))
+
+
+def _read_batches(dataset: ScriptPipeline, numbers: Iterable[int], seed: int) -> tuple[Array, ...]:
+    feed = Feed(dataset, Program(None, list, dataset), seed)
+    size = dataset.batch_size
+    batches = (np.arange(number * size, min((number + 1) * size, feed.length)) for number in numbers)
+    return tuple(array for ids in batches for array in feed.read(ids, 0).arrays)
+
+
+def _list_cached(changes: Iterable[Change]) -> list[str]:
+    """Name what has changed, other than counters."""
+    others = (each for each in changes if not (_is_number(each.old) and _is_number(each.new)))
+    return [*dict.fromkeys(each.key[0] if each.is_entry else each.label for each in others)]
+
+
+def _undo(graph: ObjectGraph, change: Change) -> None:
+    """Arrays and native objects keep their state, of which the graph has only a digest."""
+    write = graph.tracked[change.key].state.write
+    if change.is_entry and change.old is MISSING:
+        del change.owner[change.member]
+    elif change.is_entry:
+        change.owner[change.member] = change.old
+    elif write and change.member is not MISSING:
+        write({change.member: change.old})
+    elif write and isinstance(change.old, list):
+        write(change.old)
+
+
 def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
     feed = Feed(dataset, Program(None, list, dataset), 0)
     ids = np.arange(min(dataset.batch_size, feed.length))
@@ -120,7 +168,7 @@ def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
     def read() -> tuple[Array, ...]:
         return feed.read(ids, 0).arrays
 
-    _read_round(dataset, read)  # fills the caches
+    first = _read_round(dataset, read)  # fills the caches
     graph = ObjectGraph({"dataset": dataset.original}, _describe_data)
     before = read_baseline(graph)
     arrays = {key: graph.objects[key[0]].copy() for key in before if _is_numeric_array(graph.objects[key[0]])}
@@ -136,6 +184,8 @@ def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
             alone = next(([each] for each in counters if affects([each])), counters)
             _refuse([each.change.label for each in alone])
     _refuse([each.label for each in list_changes(graph, before, after) if isinstance(each.owner, Iterator)])
+    if not are_equal(first, expected) and are_equal(read(), read()):  # an own RNG has its own check
+        _refuse([each.label for each in list_changes(graph, before, after)] or ["dataset"])
     if passes > 1:
         _check_samplers(dataset, graph)
 
@@ -277,6 +327,17 @@ def _list_incremented(codes: set[CodeType]) -> set[str]:
                 same_line = (each for each in instructions if each.positions and each.positions.lineno == line)
                 names.update(each.argval for each in same_line if each.opname == "LOAD_CONST")
     return {name for name in names if isinstance(name, str)}
+
+
+def _describe_caches(item: Any) -> Node:
+    """Leave out only the longest containers, unless they have empty slots."""
+    if isinstance(item, _lru_cache_wrapper):
+        size = State(lambda: {"cache": (item.cache_info().currsize,)}, lambda _: item.cache_clear())
+        return Node((size,), describe_references(item).links)
+    if not isinstance(item, list | dict | set):
+        return describe_outline(item)
+    has_slots = isinstance(item, list) and any(each is None for each in item[:: len(item) // 16 + 1])
+    return describe_references(item) if has_slots or len(item) <= MAX_MEASURED_ROWS else Node()
 
 
 def _describe_data(item: Any) -> Node:

@@ -1,6 +1,7 @@
 """The global random number generators while an elastic script's callbacks, and its code after training, run.
 
 They would otherwise be as the last sample that this rank has read left them, which depends on the number of ranks.
+The seed of mindspore.dataset stays the script's, because each new iterator derives the members of a `split()` from it.
 """
 
 import random
@@ -15,6 +16,7 @@ from mindspore import dataset as ds
 
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals import training_loop
+from workers.compute.internals.transforms import DATASET_SEED, set_dataset_seed
 from workers.data.seeding import capture_generators, hash_place, restore_generators, seed_sample
 
 CALLBACKS = -1
@@ -27,8 +29,9 @@ END = -2
 class CallbackGenerators:
     """Seeds the generators from the step. Once a callback has seeded one itself, they continue from call to call."""
 
-    def __init__(self, seed: int, memory: SimpleNamespace) -> None:
+    def __init__(self, seed: int, dataset_seed: int, memory: SimpleNamespace) -> None:
         self._seed = seed
+        self._dataset_seed = dataset_seed
         self._memory = memory
         self._is_seeded_by_script = False
         self.seed_keys: Callable[[int, int, int], None] = lambda seed, step, micro_batch: None
@@ -38,12 +41,14 @@ class CallbackGenerators:
         """Prepare the generators for a boundary."""
         training_loop.wait_for_operators()  # those of the previous boundary may still read the keys
         self.seed_keys(self._seed, step, CALLBACKS)
+        DATASET_SEED.is_restored = True
+        dataset_seed = self._dataset_seed
         if self._memory.generators is None:
             seed_sample(self._seed, CALLBACKS, step)
         else:
             state, dataset_seed = self._memory.generators
             restore_generators(state)
-            self._set_dataset_seed(dataset_seed)
+        set_dataset_seed(dataset_seed)
         if not is_cpu_target():  # the generator of `mint`, whose random operators have no CPU kernels
             ms.manual_seed(hash_place((self._seed, CALLBACKS, step)))
 
@@ -58,6 +63,7 @@ class CallbackGenerators:
             yield
         finally:
             random.seed, np.random.seed = originals
+            DATASET_SEED.is_restored = False  # as on the other ranks
         if self._is_seeded_by_script:
             self._memory.generators = capture_generators(), ds.config.get_seed()
 
@@ -65,7 +71,9 @@ class CallbackGenerators:
     def ignoring_seeds(self) -> Iterator[None]:
         """Let the data loader seed its samples within the context."""
         before = self._is_seeded_by_script
+        dataset_seed = ds.config.get_seed()
         yield
+        set_dataset_seed(dataset_seed)
         self._is_seeded_by_script = before
 
     def _observe(self, seed: Callable[..., None]) -> Callable[..., None]:
@@ -74,9 +82,3 @@ class CallbackGenerators:
             seed(*args, **kwargs)
 
         return observed
-
-    @staticmethod
-    def _set_dataset_seed(seed: int) -> None:
-        states = random.getstate(), np.random.get_state()
-        ds.config.set_seed(seed)  # it also seeds both
-        restore_generators((None, *states))

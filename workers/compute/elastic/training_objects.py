@@ -4,13 +4,18 @@ They are compared before and after each call of the user's callbacks. The bulk o
 between two steps of an epoch it is compared only if a callback can reach it, and large arrays are read-only instead.
 """
 
+import ctypes
 import dis
 import os
+import re
 import sys
+import threading
 from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
+from multiprocessing import sharedctypes, synchronize
 from types import FunctionType
 from typing import Any
 
@@ -34,10 +39,13 @@ from workers.compute.elastic.readings import (
 )
 from workers.compute.internals import training_loop
 from workers.compute.internals.cells import HOOKS
+from workers.compute.internals.iterators import list_iterators
 from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.script.objects import DATASET_PARTS, describe, describe_references
 from workers.compute.script.state import list_names_in_code
+from workers.data.batching import BATCHES
+from workers.data.structure import may_run_python
 from workers.numerics.state import Array
 from workers.snapshot.graph import ObjectGraph
 from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, State, attributes, is_project_file, nested_code
@@ -50,6 +58,8 @@ DATASET_INPUTS = frozenset(DATASET_PARTS) - {"batch_size"}
 """The attributes through which a callback can get from a pipeline to its data."""
 CONTEXT_CELLS = frozenset({"train_network", "network", "optimizer", "loss_fn"})
 """The entries of a callback's context that are cells."""
+SHARED_NUMBERS: Any = sharedctypes.Synchronized, ctypes.c_int.__base__
+SHARED_ARRAYS: Any = sharedctypes.SynchronizedArray, ctypes.Array
 
 
 def describe_bounded(item: Any, unread: Collection[int] | None = None, limit: int = MAX_INSPECTED_BYTES) -> Node:
@@ -79,7 +89,7 @@ class TrainingObjects:
         self._initialized: set[tuple[int, Any]] = set()
         """The attributes that the first forward passes have set."""
         self._notes: dict[str, Reason] = {}
-        """The warnings about accepted changes, by their labels."""
+        """The warnings about accepted changes and reads, by their labels."""
         self._noted: set[str] = set()
 
     def begin(self, loop: CallbackLoop) -> None:
@@ -92,7 +102,7 @@ class TrainingObjects:
         self._last = read_baseline(self.graph)
         self._cells = CellTables(self.graph)
         self._learn_from_startup()
-        reached, self._callback_names = _find_reached(loop.custom, self.graph)
+        reached, self._callback_names, self._own_names = _find_reached(loop.custom, self.graph)
         self._may_stop = "request_stop" in self._callback_names
         self._step_keys = _select_step_keys(self.graph, ObjectGraph(roots, describe_outline), reached)
         if self.names.isdisjoint(("environ", "getenv")):
@@ -117,10 +127,14 @@ class TrainingObjects:
         """Yield a list, which afterwards names the changes within the context that the training could read."""
         for change in self._poll(is_between_epochs):
             self._note_cache(change)
+            self._note_reader(change)
             self._scratch.add((id(change.owner), change.member))
         changed: list[str] = []
+        iterators = list_iterators()
         with _protecting(self._protected):
             yield changed
+        if any(key not in iterators and _prefetches_in_python(each) for key, each in list_iterators().items()):
+            self._notes.setdefault("iterator", Reason.of("elastic_kept_iterator"))
         for change in self._poll(is_between_epochs):
             if code := self._find_excuse(change):
                 self._notes.setdefault(change.label, Reason.of(code, what=change.label))
@@ -153,6 +167,13 @@ class TrainingObjects:
         is_name = isinstance(change.member, str) and change.member.isidentifier()
         if change.is_entry and change.old is MISSING and not (is_name and self._is_record(change.owner)):
             self._caches.add(id(change.owner))
+
+    def _note_reader(self, change: Change) -> None:
+        """Warn if the callbacks name what the training has written, of which their rank has only its own part."""
+        name = re.findall(r"\w+", change.member if isinstance(change.member, str) else change.key[0])[-1:]
+        if self._own_names.intersection(name, self.names):
+            label = change.label if isinstance(change.member, str) else change.key[0]
+            self._notes.setdefault(label, Reason.of("elastic_partial_value", what=label))
 
     def _find_excuse(self, change: Change) -> str:
         """Return the code of a warning if the code shows a change to be harmless, which is no proof."""
@@ -224,6 +245,15 @@ class TrainingObjects:
         return any(name in list_names_in_class(kind) for kind in set(map(type, self.graph.objects.values())))
 
 
+def _prefetches_in_python(pipeline: Any) -> bool:
+    """Return whether its threads may draw from the global generators, which the rank seeds for each sample."""
+    while isinstance(pipeline, (*BATCHES, ds.engine.datasets.RepeatDataset)):
+        if getattr(pipeline, "per_batch_map", None):
+            return True
+        pipeline = pipeline.children[0]
+    return may_run_python(pipeline)
+
+
 def _iterates(graph: ObjectGraph, name: str) -> bool:
     """Return whether the user's code applies `items`, `values`, a loop or `**` to something of this name."""
     codes = (item.__code__ for item in graph.objects.values() if isinstance(item, FunctionType))
@@ -240,7 +270,7 @@ def _describe_training(item: Any) -> Node:
         return Node()
     if isinstance(item, Hashing):  # Muster's own, with many constants
         return Node((State(lambda: {"p": vars(item).get("p")}),), {"key": item.key})
-    node = describe_bounded(item)
+    node = _describe_shared(item) or describe_bounded(item)
     if not isinstance(item, nn.Cell):
         return node
     namespace = vars(item)  # MindSpore creates a table of hooks at its first use
@@ -250,7 +280,22 @@ def _describe_training(item: Any) -> Node:
 
 def describe_outline(item: Any) -> Node:
     """Return a node without the values of arrays, and without the content of long containers."""
-    return Node() if _is_bulk(item) else describe_references(item)
+    return Node() if _is_bulk(item) else _describe_shared(item) or describe_references(item)
+
+
+def _describe_shared(item: Any) -> Node | None:
+    """Return the node of a value that a script shares with the workers of its pipeline, such as the epoch."""
+    if isinstance(item, threading.Event | synchronize.Event):
+        return Node((State(lambda: {"is_set": item.is_set()}),))
+    if isinstance(item, SHARED_ARRAYS):
+        return Node((State(lambda: [*item] if len(item) <= BULK_LENGTH else []),))
+    if isinstance(item, SHARED_NUMBERS):
+        return Node((State(lambda: {"value": item.value}, partial(_write_value, item)),))
+    return None
+
+
+def _write_value(item: Any, members: dict[str, Any]) -> None:
+    item.value = members["value"]
 
 
 def _is_bulk(item: Any) -> bool:
@@ -268,8 +313,8 @@ def _is_setting(owner: Any, value: Any) -> bool:
     return isinstance(value, str) and not (isinstance(owner, dict) and value in owner)
 
 
-def _find_reached(callbacks: list[Any], training: ObjectGraph) -> tuple[list[Any], set[str]]:
-    """Return the objects that callbacks can reach, and the names in their code.
+def _find_reached(callbacks: list[Any], training: ObjectGraph) -> tuple[list[Any], set[str], set[str]]:
+    """Return the objects that callbacks can reach, the names in their code, and those outside the training's code.
 
     They enter a pipeline or its source only by naming one of its members.
     """
@@ -282,13 +327,14 @@ def _find_reached(callbacks: list[Any], training: ObjectGraph) -> tuple[list[Any
 
     graph = traverse()
     names = list_names_in_code(graph).union(*(list_names_in_class(type(item)) for item in callbacks))
+    own_names = list_names_in_code(graph, training.paths)
     if names & DATASET_INPUTS:
-        return [*graph.objects.values(), *training.objects.values()], names
+        return [*graph.objects.values(), *training.objects.values()], names, own_names
     named = [item for item in training.objects.values() if isinstance(item, Tensor)] if names & CONTEXT_CELLS else []
     if opened := {id(item) for item in sources if any(name in names for name in dir(item) if name[:2] != "__")}:
         closed -= opened
         graph = traverse()
-    return [*graph.objects.values(), *named], names
+    return [*graph.objects.values(), *named], names, own_names
 
 
 def _select_step_keys(graph: ObjectGraph, outline: ObjectGraph, reached: list[Any]) -> list[Key]:

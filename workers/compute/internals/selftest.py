@@ -151,6 +151,7 @@ FEATURES = (
             ".train:Model": """_current_epoch_num _current_step_num _check_network_mode _eval_during_train _get_metrics
             _train _amp_level""",
             ".train.callback": "_CallbackManager",
+            ".dataset.engine.iterators": "ITERATORS_LIST",
             ".nn.cell": "_pynative_executor.sync",
             ".train.model": "_StepSync _FrameworkProfilerCallback",
             ".train.serialization": """_convert_save_obj_to_param_list _wait_async_thread_save_ckpt
@@ -160,7 +161,8 @@ FEATURES = (
         },
         {
             "SummaryCollector: _first_step, _has_saved_graph, _has_saved_custom_data, _tensor_collect_range and "
-            "_model_params_file_map": "summaries:probe_collector"
+            "_model_params_file_map": "summaries:probe_collector",
+            "the iterators of mindspore.dataset: _Iterator__index": "iterators:probe_count",
         },
     ),
     Feature(

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -42,9 +43,40 @@ class ChainExecutor:
         self._options = copy.deepcopy(options)
 
 
+def set_dataset_seed(seed: int) -> None:
+    """Set the seed of mindspore.dataset alone. The public set_seed also reseeds NumPy and `random`."""
+    config._config.set_seed(seed)
+
+
 def _seed_next_transform() -> None:
-    """The public set_seed would also reseed NumPy, and correlate it with the transform."""
-    config._config.set_seed(random.getrandbits(32))
+    set_dataset_seed(random.getrandbits(32))
+
+
+class DatasetSeed:
+    """Gives a transform's call a seed of its own. Calls in a pipeline's threads may overlap."""
+
+    def __init__(self) -> None:
+        self.is_restored = False
+        """Whether the script's seed applies again after the call. The hashes of programs depend on the call's own."""
+        self._scripts_seed = 0
+        self._drawn: deque[int] = deque(maxlen=256)
+
+    def call(self, transform: Callable[..., Any], *arguments: Any) -> Any:
+        """Return the result of a transform."""
+        if not self.is_restored:
+            _seed_next_transform()
+            return transform(*arguments)
+        if (present := config.get_seed()) not in self._drawn:
+            self._scripts_seed = present
+        self._drawn.append(seed := random.getrandbits(32))
+        set_dataset_seed(seed)
+        try:
+            return transform(*arguments)
+        finally:
+            set_dataset_seed(self._scripts_seed)
+
+
+DATASET_SEED = DatasetSeed()
 
 
 def seed_transforms() -> None:
@@ -61,8 +93,7 @@ def seed_transforms() -> None:
         if is_list and self.implementation != transforms.Implementation.PY:
             made = self._execute_py(*parts)  # calls one operation after another, each of which comes here
             return made[0] if isinstance(made, tuple) and len(made) == 1 else made
-        _seed_next_transform()  # for every transform: CutOut is random although its `random` flag is false
-        return plain(self, *parts)
+        return DATASET_SEED.call(plain, self, *parts)  # for all: CutOut is random although its `random` flag is false
 
     transforms.TensorOperation.__call__ = drawn
     py_transforms_util.random_order = lambda image, operations: shuffled(image, list(operations))
