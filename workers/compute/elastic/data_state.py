@@ -119,7 +119,8 @@ def _check_generator(rows: GeneratedRows, generator: Any, passes: int) -> None:
 def _check_caches(dataset: ScriptPipeline) -> None:
     """Read rows after a read with another seed, undo both, and read them again. A cached augmentation differs."""
     _read_batches(dataset, [0], 0)  # every rank creates the same objects in its first read
-    count = -(-len(dataset) // dataset.batch_size)
+    workers = len(dataset.worker_pipelines)
+    count = len(dataset) // (workers * dataset.batch_size) * workers or 1  # a short step has smaller batches
     read = partial(_read_batches, dataset, range(count // 2, count)[: -(-CACHE_TRIAL_ROWS // dataset.batch_size)])
     graph = ObjectGraph({"dataset": dataset.original}, _describe_caches)
     read(1)
