@@ -158,6 +158,7 @@ ERROR_SECTIONS = {
 """The heading of each catalog, in page order."""
 NESTED = {
     "hccl_unchecked.where": "hccl_(within_node|across_nodes)",
+    "refused_generator_pass.name": "named_at",
     "doctor_speed_failed.result": "doctor_speeds",
     "hccl_outdated.changes": "hccl_version_changed",
     "hccl_setup_failed.why": "hccl_(function_missing|call_failed|closed|wrong_bytes|setup_timeout)",
