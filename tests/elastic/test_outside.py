@@ -15,6 +15,9 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import has_code, pattern
 from workers.common.messages.reason import Reason, kind_of
+from workers.common.storage import lineage
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
 from workers.local import LocalFailed, LocalRun
 
 pytestmark = pytest.mark.mindspore
@@ -69,19 +72,85 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
         run.end()
 
     assert list_files(home) == list_files(plain / "home")
-    for name in ("out/train.log", "out/steps.csv"):
+    for name in ("out/train.log", "out/steps.csv", "out/late.csv"):
         assert (home / name).read_text() == (plain / "home" / name).read_text()
     for name in ("last.ckpt", "out/own-3_4.ckpt"):
         found, expected = (ms.load_checkpoint(str(each / name))["weight"].asnumpy() for each in (home, plain / "home"))
         np.testing.assert_allclose(found, expected, rtol=1e-5)
     notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[1].records}
     assert str(home / "all_jobs.txt") in notes["elastic_outside_repeated"]
+    assert str(home / "out/best-13/loss.txt") in notes["elastic_outside_not_rewound"]
     assert (home / "all_jobs.txt").read_text().split().count("14") == 2
     files = read_files(tmp_path)
     assert (files["uploaded.txt"], (code / "uploaded.txt").read_bytes()) == (b"changed", b"")
     assert files[".parent-2/notes.txt"] == (plain / "a/notes.txt").read_bytes()
     saved = [name for name in sorted(files) if name.endswith(".ckpt")]
     assert saved == [f".parent/saved/{name}" for name in list_files(plain / "a/b/saved")]
+
+
+CLONED = """
+import logging, sqlite3, sys
+import mindspore as ms, numpy as np
+
+epochs, out = int(sys.argv[1]), sys.argv[2]
+with open(f"{out}/arguments.txt", "w") as file:
+    print(epochs, file=file)
+logs = [open(f"{out}/{name}.log", mode) for name, mode in (("appended", "a"), ("written", "w"), ("removed", "w"))]
+database = sqlite3.connect(f"{out}/runs.db")
+database.execute("create table if not exists runs(name)")
+
+def report(context):
+    step = context.original_args().cur_step_num
+    if step == 1:
+        logging.getLogger("late").addHandler(logging.FileHandler("late.log"))
+    with open(f"{out}/reopened.log", "a") as reopened:
+        for file in (*logs, reopened):
+            print(step, file=file, end="")
+
+network = ms.nn.Dense(1, 1)
+data = ms.dataset.NumpySlicesDataset((np.ones((2, 1), "float32"),) * 2).batch(1)
+model = ms.Model(network, ms.nn.MSELoss(), ms.nn.SGD(network.trainable_params()))
+model.train(epochs, data, ms.train.LambdaCallback(on_train_step_end=report))
+"""
+
+
+@pytest.mark.sample(1, group="elastic runs")
+def test_a_resumed_clone_keeps_and_names_what_its_source_has_written(tmp_path):
+    storage = FolderStorage(tmp_path / "storage")
+    code = tmp_path / "code"
+    out = tmp_path / "out"
+    code.mkdir()
+    out.mkdir()
+    (code / "train.py").write_text(CLONED)
+
+    def train(epochs):
+        job = {"script": ["train.py", str(epochs), str(out)], "elastic": True, "checkpoint": {"every_steps": 2}}
+        run = LocalRun(job | {"shards": 1, "conformance": "off"}, code, 1, tmp_path, SERVERS)
+        run.below = lineage.find_last_stored(storage, "local") + 1
+        try:
+            run.wait_all(("ready",))
+            run.send_plan(1)
+            run.wait_all(("finished",), 1)
+        finally:
+            run.end()
+        return {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[0].records}
+
+    train(2)
+    for source, target in (("local", "source"), ("source", "local")):  # every local job has the same id
+        lineage.branch(storage, find(storage, source, 2), target)
+        lineage.abandon(storage, source)
+    for path in storage.place(lineage.first_run_folder("local")).glob("*-local"):
+        path.rename(str(path).removesuffix("local") + "source")
+    shutil.rmtree(tmp_path / "rank-0", ignore_errors=True)
+    (out / "removed.log").unlink()
+    notes = train(3)
+    logs = {path.stem: path.read_text() for path in out.glob("*.log")}
+    assert logs == {"appended": "12343456", "reopened": "12343456", "written": "123456", "removed": "3456"}
+    assert "appended.log" in notes["elastic_outside_repeated"]
+    assert "reopened.log" in notes["elastic_outside_not_rewound"]
+    assert "arguments.txt" in notes["elastic_outside_kept"]
+    assert "runs.db" in notes["elastic_outside_database"]
+    assert "late.log" in notes["elastic_files_not_continued"]
 
 
 ADDITIONS = """
@@ -98,7 +167,7 @@ def test_a_static_program_and_a_logging_dataset_callback_only_cause_warnings(tmp
     project = shutil.copytree(PROJECT.with_name("project"), tmp_path / "project")
     static = shutil.copy(shutil.which("ldconfig", path="/sbin:/usr/sbin"), tmp_path / "tool")
     script = project / "train.py"
-    script.write_text(script.read_text().replace("if args.fit:", ADDITIONS.format(static=static)))
+    script.write_text(script.read_text().replace("if args.fit:", ADDITIONS.format(static=static)) + "os._exit(0)\n")
     run = train_elastic(tmp_path / "job", "--mode pynative --epochs 1", project=project, conformance="on")
     assert [verdict.outcome for verdict in run.result.conformance] == ["passed"]
     for code in ("elastic_static_effects", "note_dataset_callback"):

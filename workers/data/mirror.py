@@ -107,8 +107,10 @@ class Mirror:
             self.rewritten |= {path for path in opened if _hash_file(path) != files[path].digest}
             self._download(base, opened)
             unchanged = {name: stamp for name, stamp in inputs.items() if name not in base}
-            downloaded = {name: stamp for name, stamp in self._scan().items() if name in base}
-            self._begin_uploads(base, unchanged | downloaded, rank)
+            found = self._scan()
+            downloaded = {name: stamp for name, stamp in found.items() if name in base}
+            # The next rank's script creates its new files again, so their removal must be stored too.
+            self._begin_uploads(base, dict.fromkeys(found, Stamp(0)) | unchanged | downloaded, rank)
 
     def list_changed(self) -> dict[str, Stamp]:
         """Return the paths that differ from the restored state."""

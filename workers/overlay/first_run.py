@@ -46,6 +46,11 @@ class FirstRun:
         """Make a view show what the first run saw. Return the entries for which that is impossible."""
         return [path for each in self.load_baselines() for path in show_baseline(each, upper, self._restore_file)]
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether only another job's run has been recorded, as in the first run of a resumed clone."""
+        return bool(self._baselines) and self._own_key not in self._baselines
+
     def record(self, journal: Journal, ignored: Iterable[Path]) -> None:
         """Store a run's baseline, unless an earlier run has."""
         if self._own_key not in self._baselines:

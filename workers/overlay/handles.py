@@ -5,6 +5,7 @@ import filecmp
 import mmap
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from workers.data.descriptors import list_child_writers, list_own_writers
@@ -12,6 +13,7 @@ from workers.overlay.publishing import Relocation, append_tail
 from workers.overlay.view import Overlay
 
 MAP_FIXED = 0x10
+SQLITE_HEADER = b"SQLite format 3\0"
 
 
 class Handles:
@@ -24,6 +26,8 @@ class Handles:
         """The bytes published of each private file that a child process, such as `tee`, still writes."""
         self.replaced: set[Path] = set()
         """The open files whose real content differs from what this process has written."""
+        self.databases: set[Path] = set()
+        """The open SQLite databases that have another inode now, after which SQLite refuses to write."""
         self._reopen_files()
         self._remap_files()
         if self._upper.find_origin(Path("/proc/self/cwd").readlink()):
@@ -51,6 +55,8 @@ class Handles:
             is_at_end = position >= os.fstat(descriptor).st_size
             if not target.samefile(place) and not filecmp.cmp(place, target, shallow=False):
                 self.replaced.add(target)
+            if not target.samefile(place) and _is_database(target):
+                self.databases.add(target)
             real = os.open(target, flags)
             os.lseek(real, os.fstat(real).st_size if is_at_end else position, os.SEEK_SET)
             os.dup2(real, descriptor, inheritable=os.get_inheritable(descriptor))
@@ -70,3 +76,9 @@ class Handles:
             with target.open("r+b") as file:
                 if map_file(start, end - start, *options, file.fileno(), int(offset, 16)) != start:
                     raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(target))
+
+
+def _is_database(path: Path) -> bool:
+    with suppress(PermissionError), path.open("rb") as file:
+        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+    return False

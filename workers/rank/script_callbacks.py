@@ -6,7 +6,7 @@ recorded outputs of the later steps. Each checkpoint has a copy of both, to whic
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TypeVar
 
@@ -21,6 +21,7 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.elastic.adoption import HISTORY, HISTORY_STEPS, AdoptedScript, adopt_script
+from workers.compute.elastic.initial_weights import InitialWeights
 from workers.compute.elastic.objects import CallbackObjects
 from workers.compute.elastic.open_files import OpenFiles
 from workers.compute.internals import summaries, training_loop
@@ -31,7 +32,7 @@ from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook, ReducedStep
 from workers.rank.saving import retry_write
 from workers.rank.script_files import ScriptFiles, Source, find_source
-from workers.rank.state_sync import undoing
+from workers.rank.state_sync import undoing, write_log
 from workers.snapshot.streams import OPEN_STREAMS
 
 Result = TypeVar("Result")
@@ -65,6 +66,8 @@ class Progress(msgspec.Struct):
     """Differs in a job that has resumed from another's checkpoint."""
     positions: dict[str, int] = {}
     """The offsets in the open files."""
+    late_logs: tuple[str, ...] = ()
+    """The files of the logging handlers that were added after `on_train_begin`, which a successor lacks."""
 
 
 class Leader:
@@ -77,6 +80,7 @@ class Leader:
         self._script = script
         self._loop = script.callbacks
         self._outside = script.workspace.outside
+        self._initial = InitialWeights(self._loop, write_log)
         self.generation = -1
         """The generation in which this rank last became the leader."""
 
@@ -115,12 +119,17 @@ class Leader:
     def _begin(self) -> None:
         self._guard = CallbackGuard(self._script, self._model)
         with self._guard.guarding(self._generation, is_entering=True):
-            self._script.thread.call(self._loop.begin)
+            self._script.thread.call(self._call_begin)
         if self._rank_state.state.step:
             self._script.training.accept_initialized()
         self._loop.wrap_network()
         self._objects = CallbackObjects(self._loop, self._script.training, self._script.workspace)
         self._open_files = OpenFiles(self._script.workspace.top, self._objects.objects.values(), self._outside.written)
+
+    def _call_begin(self) -> None:
+        with self._initial.restoring() if self._rank_state.state.step else nullcontext():
+            self._loop.begin()
+            training_loop.wait_for_saves()
 
     def _flush(self) -> None:
         """Complete the writes to files."""
@@ -154,8 +163,9 @@ class Leader:
         if source.note is not None:
             self._note(source.note)
         broken = self._open_files.resume(self._files.mirror.rewritten | self._outside.replaced, progress.positions)
+        broken += progress.late_logs
         if broken and progress.final is None:
-            self._note(Reason.of("elastic_files_not_continued", step=step, names=abridge(broken)))
+            self._note(Reason.of("elastic_files_not_continued", step=step, names=abridge(sorted({*broken}))))
         if progress.unrestorable:
             self._note(Reason.of("elastic_callback_state", step=step, names=abridge(progress.unrestorable)))
         first = max(1, progress.step + 1)
@@ -230,6 +240,7 @@ class Leader:
         if progress.final is None:
             progress.snapshot, progress.unrestorable = self._objects.take_snapshot()
             progress.positions = self._open_files.read_positions()
+            progress.late_logs = self._open_files.name_late_logs()
         mirror = self._files.mirror
         self._retry(partial(self._outside.record_state, mirror.resume))
         self._retry(lambda: (mirror.resume / PROGRESS_FILE).write_bytes(msgspec.msgpack.encode(progress)))

@@ -181,7 +181,7 @@ def rollback_on_error(arrays: Sequence[Array]) -> Iterator[None]:
     An undo log on local disk makes a state transfer atomic without a second copy in memory.
     """
     views = [as_bytes(array) for array in arrays]
-    with _write_log(views) as file:
+    with write_log(views) as file:
         try:
             yield
         except BaseException:
@@ -194,7 +194,7 @@ def rollback_on_error(arrays: Sequence[Array]) -> Iterator[None]:
 @contextmanager
 def _restoring(arrays: LazyArrays, names: Sequence[str]) -> Iterator[None]:
     """As `rollback_on_error`, for tensors in device memory. The host keeps no copy beyond the log."""
-    with _write_log([as_bytes(read_array(arrays.describe(name))) for name in names]) as file:
+    with write_log([as_bytes(read_array(arrays.describe(name))) for name in names]) as file:
         try:
             yield
         except BaseException:
@@ -209,14 +209,14 @@ def _restoring(arrays: LazyArrays, names: Sequence[str]) -> Iterator[None]:
 @contextmanager
 def undoing(get_arrays: Callable[[], Sequence[Array]]) -> Iterator[None]:
     """Restore the values of some arrays on exit. They are looked up again, since a graph invalidates host copies."""
-    with _write_log([as_bytes(array) for array in get_arrays()]) as file:
+    with write_log([as_bytes(array) for array in get_arrays()]) as file:
         yield
         file.seek(0)
         for array in get_arrays():
             file.readinto(as_bytes(array))
 
 
-def _write_log(views: Sequence[memoryview]) -> io.BufferedIOBase:
+def write_log(views: Sequence[memoryview]) -> io.BufferedIOBase:
     """Copy buffers into an unnamed file, or into memory if they are small or the disk is full."""
     if sum(map(len, views)) > STAGING_BYTES:
         try:

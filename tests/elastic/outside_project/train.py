@@ -35,6 +35,16 @@ class Reporting(train.Callback):
         for path in (OUT / "steps.csv", HOME / "all_jobs.txt", self.notes):
             with path.open("a") as file:
                 print(step, file=file)
+        if step == 2:
+            (OUT / "waiting").unlink()
+            (OUT / "best-2.txt").touch()
+        if step == 13:  # it is repeated
+            (OUT / "best-2.txt").unlink()
+            (OUT / "best-13").mkdir()
+            (OUT / "best-13/loss.txt").touch()
+            header = "" if (OUT / "late.csv").exists() else "step\n"
+            with os.fdopen(os.open(OUT / "late.csv", os.O_WRONLY | os.O_CREAT), "a") as file:
+                print(f"{header}{step}", file=file)
         if step == 14 and (HOME / "crash").exists():
             (HOME / "crash").unlink()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -50,6 +60,7 @@ Path("uploaded.txt").chmod(0o644)
 Path("uploaded.txt").write_text("changed")
 os.system(f"rm -rf {OUT}")
 OUT.mkdir()
+(OUT / "waiting").touch()
 log = (OUT / "train.log").open("w")
 print("started with", sorted(os.listdir(HOME / "runs")), file=log)
 (HOME / "runs" / str(len(os.listdir(HOME / "runs")))).mkdir()

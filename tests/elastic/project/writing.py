@@ -5,6 +5,7 @@ A file `crash`, `hold` or `error` in the folder disturbs step 14. With `noise`, 
 
 import atexit
 import bz2
+import csv
 import gzip
 import logging
 import multiprocessing
@@ -25,6 +26,7 @@ EPOCHS = int(sys.argv[1])
 FAULTS = Path(sys.argv[2] if sys.argv[2:] else "none")
 Path("arguments.txt").write_text(f"{EPOCHS} epochs")
 Path("updated.log").touch()
+Path("waiting").touch()
 sys.stdout = open("stdout.log", "w")
 print("start")
 logs = [open("append.log", "a+"), open("write.log", "w+"), open("updated.log", "r+"), gzip.open("steps.gz", "wt")]
@@ -40,6 +42,9 @@ pool = ThreadPoolExecutor(1)
 class Writing(train.Callback):
     def __init__(self):
         self.total = 0
+
+    def on_train_begin(self, context):
+        self.initial = network.weight.asnumpy().tolist()
 
     def on_train_epoch_begin(self, context):
         self.epoch_log = open(f"epoch-{context.original_args().cur_epoch_num}.log", "w")
@@ -57,6 +62,10 @@ class Writing(train.Callback):
         if step > 8 and (FAULTS / "noise").exists():
             self.total += 1000
             Path("noise.txt").touch()
+        if step == 1:
+            Path("waiting").unlink()
+            self.table = csv.DictWriter(open("steps.csv", "w", newline=""), ["step", "initial"], delimiter=";")
+        self.table.writerow({"step": step, "initial": self.initial})
         self.total += step
         for file in (*logs, self.epoch_log, sys.stdout):
             print(step, self.total, file=file)

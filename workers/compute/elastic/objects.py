@@ -13,7 +13,7 @@ from mindspore.train import SummaryCollector
 from workers.compute.device.arrays import copy_tensor
 from workers.compute.device.restoring import locate_tensor
 from workers.compute.elastic.callbacks import CallbackLoop
-from workers.compute.elastic.open_files import reduce_stream
+from workers.compute.elastic.open_files import reduce_csv_writer, reduce_stream
 from workers.compute.elastic.training_objects import TrainingObjects, describe_bounded
 from workers.compute.elastic.workspace import Workspace
 from workers.compute.internals.summaries import COLLECTOR_STATE
@@ -78,6 +78,8 @@ class CallbackObjects(ObjectGraph):
 
 
 def _reduce(item: Any) -> Any:
+    if (type(item).__module__, type(item).__name__) == ("_csv", "writer"):
+        return reduce_csv_writer(item)
     return reduce_stream(item) if isinstance(item, io.IOBase) else reduce(item)
 
 

@@ -1,11 +1,14 @@
 """The files that an elastic script keeps open, which must continue when another rank's contents replace theirs."""
 
+import csv
 import io
+import logging
 import os
 import sys
 import weakref
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +22,12 @@ from workers.snapshot.streams import (
     find_streams,
     list_handlers,
     list_streams,
+    list_written_by,
 )
 
 EVENT_WRITERS = "SummaryWriter", "LogWriter"
 """TensorBoard's and VisualDL's writers, whose threads keep records for minutes."""
+CSV_OPTIONS = "delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting", "skipinitialspace"
 
 
 class OpenFiles:
@@ -32,6 +37,7 @@ class OpenFiles:
         self._outside = outside
         self._root = root.resolve()
         self._objects = objects
+        self._handlers = weakref.WeakSet(list_handlers())
         self._opened: set[weakref.ref[Any]] | None = None
         self._found = weakref.WeakSet[Any]()
         """Weak, because a script may rely on a file being closed when its last reference goes."""
@@ -58,11 +64,19 @@ class OpenFiles:
         )
         return {self._name(each.path): each.position for each in own}
 
+    def name_late_logs(self) -> tuple[str, ...]:
+        """Name the open files of the logging handlers that the callbacks have added since construction."""
+        late = (
+            each for each in list_handlers() if isinstance(each, logging.FileHandler) and each not in self._handlers
+        )
+        return tuple(ascii(Path(each.baseFilename).name)[1:-1] for each in late if each.stream is not None)
+
     def resume(self, rewritten: Collection[Path], positions: Mapping[str, int]) -> list[str]:
         """Continue the files that now have other contents, and name those whose writers depend on the old ones."""
         for each in list_own_writers():
             if each.path in rewritten or self._name(each.path) in positions:
-                os.lseek(each.number, positions.get(self._name(each.path), each.path.stat().st_size), os.SEEK_SET)
+                size = each.path.stat().st_size  # a file outside the workspace may have been removed since
+                os.lseek(each.number, min(positions.get(self._name(each.path), size), size), os.SEEK_SET)
         continue_handlers(lambda path: self._name(Path(path)) in positions)
         streams = find_streams(self._objects) if rewritten else []
         broken = {*_list_unknown_writers([*streams, *OPEN_STREAMS.list_recorded()])}
@@ -101,6 +115,14 @@ def reduce_stream(item: Any) -> Any:
     if not path.is_file():
         return NotImplemented
     return _reopen_stream, (str(path), "a+" if "a" in buffer.mode else "r+", encoding, buffer.tell())
+
+
+def reduce_csv_writer(writer: Any) -> Any:
+    """Pickle a `csv.writer` that a callback has created as its file and its format."""
+    streams = [each for each in list_written_by(writer) if isinstance(each, io.TextIOWrapper)]
+    if len(streams) != 1:
+        return NotImplemented
+    return partial(csv.writer, **{name: getattr(writer.dialect, name) for name in CSV_OPTIONS}), (streams[0],)
 
 
 def _reopen_stream(path: str, mode: str, encoding: str | None, position: int | None) -> io.IOBase:

@@ -4,6 +4,7 @@ Every run of the script's start has a private view of them (workers/overlay). Th
 the real files. A later leader adds only what is missing, and continues in the real files.
 """
 
+import filecmp
 import math
 import os
 import sys
@@ -17,13 +18,15 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
+from workers.compute.elastic.outside_changes import OutsideChanges
 from workers.compute.elastic.outside_logs import OutsideLogs
+from workers.compute.elastic.thread import THREAD_NAME
 from workers.data.cache import find_cache_root
 from workers.data.descriptors import Descriptor, list_own_writers
 from workers.overlay.baseline import read_stamp
 from workers.overlay.first_run import FirstRun
 from workers.overlay.handles import Handles
-from workers.overlay.journal import CHANGES, WRITES, Event
+from workers.overlay.journal import CHANGES, WRITES, Event, Journal
 from workers.overlay.publishing import publish_changes
 from workers.overlay.view import Overlay
 from workers.snapshot.files import NUMBERED_CHECKPOINT
@@ -34,8 +37,12 @@ PATH_EVENTS = {
     "os.remove": ((0, 1),),
     "os.truncate": ((0, None),),
     "os.chmod": ((0, 2),),
+    "os.mkdir": ((0, 2),),
+    "os.rmdir": ((0, 1),),
+    "shutil.rmtree": ((0, None),),
 }
 """The positions of each audit event's paths and their folder descriptors."""
+REMOVALS = "os.remove", "os.rmdir", "shutil.rmtree"
 TEXT_SAMPLE_BYTES = 1024
 
 
@@ -49,12 +56,17 @@ class OutsideFiles:
         self.view = Overlay(folder, _list_shared(work, self._code), parent)
         self._first_run = FirstRun(storage, work.replay_of or work.job)
         self._logs = OutsideLogs(storage, work.job)
+        self._changes = OutsideChanges(storage, work.job)
         self._notes: list[Reason] = []
         self._programs: set[str] = set()
         self._handles: Handles | None = None
         self._since: int | None = None
+        self._added: set[Path] = set()
+        """The entries of its start that were missing among the real files."""
         self._owned: set[Path] = set()
         """The real files that this process has created or emptied."""
+        self._new: set[Path] = set()
+        """Those that it has created since `record_state`."""
         self.written: set[Path] = set()
         """The real files that it has opened for writing."""
         self._observer = os.getpid(), threading.local()
@@ -114,6 +126,7 @@ class OutsideFiles:
         """Continue in the real files. `has_run`: whether the job has stored files. Idempotent."""
         self.view.leave()
         self._logs.load()
+        self._changes.load()
         if self._since is None:
             self._publish_changes(has_run=has_run)
         self._first_run.record_publication(self._since or 0)
@@ -121,6 +134,8 @@ class OutsideFiles:
 
     def _publish_changes(self, *, has_run: bool) -> None:
         journal = self.view.read_journal()
+        if self._first_run.is_inherited and (kept := self._list_kept(journal)):
+            self._notes.append(Reason.of("elastic_outside_kept", names=abridge(kept)))
         self._first_run.record(journal, [self._code])
         for path in journal.list_paths(*CHANGES):
             is_copy = read_stamp(self.view.upper.locate(path)) == read_stamp(path)  # as after opening with r+
@@ -129,15 +144,30 @@ class OutsideFiles:
         since: float | None = self._first_run.read_publication()
         if since is None:
             since = 0 if has_run else math.inf  # a job of release 0.6.0 has made its changes directly
+        self._added.update(path for path in journal.list_paths(*WRITES) if not os.path.lexists(path))
         try:
             self._since = publish_changes(self.view, since, self._relocate)
             self._handles = Handles(self.view, self._relocate)
         except OSError as error:
             raise ProgramError(Reason.of("elastic_outside_unwritable", why=str(error))) from None
+        if names := sorted(map(str, self._handles.databases)):
+            self._notes.append(Reason.of("elastic_outside_database", names=abridge(names)))
         self._since = 0 if has_run else self._since
         self._owned = set(journal.list_paths(Event.CREATED, Event.TRUNCATED))
         self.written.update(journal.list_paths(*WRITES))
         sys.addaudithook(self._observe_event)
+
+    def _list_kept(self, journal: Journal) -> list[str]:
+        """Return the files of a clone's start, such as a dump of its arguments, that its source wrote differently."""
+
+        def is_kept(path: Path) -> bool:
+            is_log = str(path) in self._changes.inherited
+            if is_log or "__pycache__" in path.parts or path.is_relative_to(self._code):
+                return False
+            place = self.view.upper.locate(path)
+            return place.is_file() and path.is_file() and not filecmp.cmp(place, path, shallow=False)
+
+        return [str(path) for path in journal.list_paths(Event.CREATED, Event.TRUNCATED) if is_kept(path)]
 
     def _relocate(self, path: Path) -> Path:
         """The workspace links to uploaded data, which the node's jobs share. A changed copy replaces the link."""
@@ -145,19 +175,29 @@ class OutsideFiles:
 
     def rewind(self, folder: Path) -> None:
         """Return the logs to the state that `record_state` wrote to a folder."""
-        self._notes += self._logs.rewind(folder)
+        self._changes.remove_again(folder, self._added - {each.path for each in list_own_writers()})
+        self._added.clear()
+        self._notes += self._logs.rewind(folder, self._changes.compare(folder))
 
     def record_state(self, folder: Path) -> None:
-        """Write the sizes of the logs to a folder that is stored with the callbacks' state."""
+        """Write the logs' sizes and the other files' stamps to a folder that is stored with the callbacks' state."""
         if self._handles is not None:
             self._handles.follow_children()
         self._add_open_logs()
         self._logs.record_sizes(folder)
+        self._changes.record_stamps(folder)
+        self._new.clear()
 
     def _add_open_logs(self) -> None:
         for each in list_own_writers():
             if each.path in self.written and _is_log(each):
-                self._logs.add_log(each.path, is_owned=each.path in self._owned)
+                self._add_log(each.path, each.flags)
+
+    def _add_log(self, path: Path, flags: int) -> None:
+        """A clone keeps the lines that its source has appended, as a second run of the plain script would."""
+        is_shared = bool(flags & os.O_APPEND) and str(path) in self._changes.inherited
+        self._changes.add(path)
+        self._logs.add_log(path, is_owned=path in self._owned and not is_shared, is_new=path in self._new)
 
     def _observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook, which runs before the leader changes a file."""
@@ -171,23 +211,30 @@ class OutsideFiles:
             for name, folder in PATH_EVENTS[event]:
                 with suppress(OSError, TypeError, ValueError):  # the script's own call reports a bad argument
                     path = _resolve(args[name], -1 if folder is None else args[folder])
-                    self._prepare_change(path, args[2] if event == "open" else 0)
+                    flags = args[2] if event == "open" else 0
+                    self._prepare_change(event, path, flags & ~os.O_TRUNC if isinstance(args[name], int) else flags)
         finally:
             local.is_busy = False
 
-    def _prepare_change(self, path: Path, flags: int) -> None:
+    def _prepare_change(self, event: str, path: Path, flags: int) -> None:
         if any(map(path.is_relative_to, (*self.view.shared, Path("/proc"), Path("/sys")))) or path.is_char_device():
             return
+        if threading.current_thread().name == THREAD_NAME:  # a dataset's threads may fill a large cache
+            self._changes.add(path)
+        if event in REMOVALS:
+            self._changes.prepare_removal(path)
         self._first_run.keep_file(path)
         if NUMBERED_CHECKPOINT.search(path.name):
             self._logs.add_checkpoint(path)
         if not flags:
             return
         self.written.add(path)
-        if flags & os.O_TRUNC or not path.exists():
+        if not path.exists():
+            self._new.add(path)
+        if flags & os.O_TRUNC or path in self._new:
             self._owned.add(path)
         if flags & os.O_APPEND:
-            self._logs.add_log(path, is_owned=path in self._owned)
+            self._add_log(path, flags)
 
 
 def _list_shared(work: Work, code: Path) -> Iterator[Path]:
@@ -200,6 +247,8 @@ def _list_shared(work: Work, code: Path) -> Iterator[Path]:
 
 
 def _resolve(name: Any, folder: int) -> Path:
+    if isinstance(name, int):  # as in `os.fdopen(os.open(...), "a")`
+        return Path(f"/proc/self/fd/{name}").resolve()
     return Path(f"/proc/self/fd/{folder}" if folder >= 0 else ".", os.fsdecode(name)).resolve()
 
 

@@ -7,7 +7,7 @@ callbacks again. Other jobs may append to a file too, so only a file that this j
 import json
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from workers.common.messages.reason import Reason, abridge
@@ -15,9 +15,10 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import workspace_folder
 from workers.data.descriptors import list_own_writers
 from workers.overlay.upper import read_status
+from workers.snapshot.files import NUMBERED_CHECKPOINT
 
 SIZES_FILE = "outside.json"
-NEW_CHECKPOINT = -1
+MISSING = -1
 MAX_LOGGED_BYTES = 64 << 10
 log = logging.getLogger(__name__)
 
@@ -35,16 +36,17 @@ class OutsideLogs:
         """Read what earlier leaders have registered."""
         self._files = json.loads(self._storage.read(self._key) or "{}")
 
-    def add_log(self, path: Path, *, is_owned: bool) -> None:
-        """Register a file before the callbacks append to it."""
+    def add_log(self, path: Path, *, is_owned: bool, is_new: bool) -> None:
+        """Register a file before the callbacks append to it. `is_new`: whether the stored state precedes it."""
         if str(path) not in self._files:
-            self._save(self._files | {str(path): (_read_size(path) or 0, is_owned)})
+            size = MISSING if is_new else _read_size(path) or 0  # a callback may write a header if the file is missing
+            self._save(self._files | {str(path): (size, is_owned)})
 
     def add_checkpoint(self, path: Path) -> None:
         """Register a file of `ModelCheckpoint` before it is created. Its rotation counts the existing files."""
         if str(path) not in self._files and not path.exists():
             files = {name: each for name, each in self._files.items() if each[0] >= 0 or Path(name).exists()}
-            self._save(files | {str(path): (NEW_CHECKPOINT, True)})
+            self._save(files | {str(path): (MISSING, True)})
 
     def _save(self, files: dict[str, tuple[int, bool]]) -> None:
         self._storage.replace(self._key, [json.dumps(files).encode()])
@@ -56,8 +58,8 @@ class OutsideLogs:
         if sizes or (folder / SIZES_FILE).exists():
             (folder / SIZES_FILE).write_text(json.dumps(sizes))
 
-    def rewind(self, folder: Path) -> Iterator[Reason]:
-        """Return the files to the sizes in a folder, and yield notes on those that have grown."""
+    def rewind(self, folder: Path, changed: Iterable[str] = ()) -> Iterator[Reason]:
+        """Return the files to the sizes in a folder. Yield notes on those that have grown, and the other `changed`."""
         stored = json.loads((folder / SIZES_FILE).read_text()) if (folder / SIZES_FILE).exists() else {}
         grown: dict[bool, list[str]] = {True: [], False: []}
         for name, (first_size, is_owned) in self._files.items():
@@ -74,6 +76,8 @@ class OutsideLogs:
             yield Reason.of("elastic_outside_rewound", names=abridge(grown[True]))
         if grown[False]:
             yield Reason.of("elastic_outside_repeated", names=abridge(grown[False]))
+        if others := [name for name in changed if name not in (*grown[True], *grown[False])]:
+            yield Reason.of("elastic_outside_not_rewound", names=abridge(others))
 
 
 def _read_size(path: Path) -> int | None:
@@ -82,11 +86,9 @@ def _read_size(path: Path) -> int | None:
 
 
 def _cut_file(path: Path, size: int) -> None:
-    if size == NEW_CHECKPOINT:
-        path.unlink()
-        return
-    with path.open("r+b") as file:
-        file.seek(size)
-        removed = file.read(MAX_LOGGED_BYTES).decode(errors="replace")
+    if not NUMBERED_CHECKPOINT.search(path.name):
+        with path.open("rb") as file:
+            file.seek(max(size, 0))
+            removed = file.read(MAX_LOGGED_BYTES).decode(errors="replace")
         log.info("Muster: removed from the end of %s:\n%s", path, removed.rstrip("\n"))
-        file.truncate(size)
+    path.unlink() if size == MISSING else os.truncate(path, size)

@@ -10,6 +10,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -23,6 +24,7 @@ from workers.compute.script import running
 from workers.compute.script.ending import ScriptEnding
 
 Result = TypeVar("Result")
+THREAD_NAME = "script"
 STACK_BYTES = 256 << 20
 """MindSpore's compiler recurses deeply. Only the pages in use take memory."""
 FAILED_EXIT_SECONDS = 30.0
@@ -48,7 +50,7 @@ class ScriptThread:
         """Run the script. Return the value with which it calls `pause`, or None if it ends first."""
         before = threading.stack_size(STACK_BYTES)
         try:
-            threading.Thread(target=self._run, name="script", daemon=True).start()
+            threading.Thread(target=self._run, name=THREAD_NAME, daemon=True).start()
         finally:
             threading.stack_size(before)
         return self._await_reply()
@@ -83,7 +85,20 @@ class ScriptThread:
     def finish(self, kept: Iterable[Any]) -> None:
         """Run the rest of the script, and end it. Raises ProgramError if it fails. `kept`: see `ScriptEnding.run`."""
         self._kept = kept
-        self._request(None)
+        exit_process = os._exit
+        vars(os)["_exit"] = partial(self._exit_script, exit_process)
+        try:
+            self._request(None)
+        finally:
+            vars(os)["_exit"] = exit_process
+
+    def _exit_script(self, exit_process: Callable[[int], NoReturn], status: int) -> NoReturn:
+        """Replace `os._exit`, which would end the rank before it has stored the script's files."""
+        if os.getpid() != self._pid or threading.current_thread().name != THREAD_NAME:
+            exit_process(status)
+        self._reply.set_exception(SystemExit(status)) if status else self._reply.set_result(None)
+        while True:
+            threading.Event().wait()
 
     def abort(self, kept: Iterable[Any]) -> None:
         """End a script that is still paused, as an exception in its training call would."""
