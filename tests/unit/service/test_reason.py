@@ -83,7 +83,7 @@ def test_every_code_is_used() -> None:
     retired = {"layout_on_npus", "refused_few_shares", "refused_large", "refused_many_npus", "refused_npu_parts"}
     retired |= {"refused_dict", "refused_positions", "blocks_compiled_attribute", "tokens_file_added"}
     retired |= {"anomaly_unexplained", "refused_loss", "transport_mixed", "reward_always_fails"}
-    retired |= {"refused_padded", "refused_per_batch"}
+    retired |= {"refused_padded", "refused_per_batch", "conformance_script_epochs"}
     derived = {f"value_{name}" for name in get_args(ErrorType)}
     derived |= {word + SCRIPT_SUFFIX for word in words}
     looked_up = ("name_", "recipe_says_")
