@@ -24,6 +24,7 @@ from workers.numerics.state import Array
 SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not align with it. A smaller tensor is recorded exactly."""
 DIGEST_ELEMENTS = 256
+NUMERIC_TYPES = int, float, np.ndarray, np.generic
 SHARED_GENERATORS = -3, -2, -1
 DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS
 """The ids of the generators behind functions such as `ops.dropout`. That of an `nn.Dropout` is its index."""
@@ -367,14 +368,19 @@ def digest_samples(arrays: Sequence[Array]) -> int:
 
 
 def average_outputs(outputs: Any) -> list[float]:
-    """Return the mean of each tensor among a training cell's outputs."""
+    """Return the mean of each tensor, array and number among a training cell's outputs."""
+    if isinstance(outputs, dict):
+        return average_outputs([*outputs.values()])
     if isinstance(outputs, tuple | list):
         return [mean for item in outputs for mean in average_outputs(item)]
-    return [float(np.asarray(outputs.asnumpy(), np.float64).mean())] if hasattr(outputs, "asnumpy") else []
+    value = outputs.asnumpy() if hasattr(outputs, "asnumpy") else outputs
+    return [float(np.asarray(value, np.float64).mean())] if isinstance(value, NUMERIC_TYPES) else []
 
 
 def average_reported(outputs: Any) -> list[float | None]:
     """Return `average_outputs` of what the job gives its callbacks, with None for a value that it does not compute."""
+    if isinstance(outputs, dict):
+        return average_reported([*outputs.values()])
     if isinstance(outputs, tuple | list):
         return [mean for item in outputs for mean in average_reported(item)]
     return [None] if getattr(outputs, "muster_is_unknown", False) else [*average_outputs(outputs)]

@@ -12,6 +12,8 @@ RATE = "optimizer/learning_rate"
 GROUP_RATE = f"{RATE}_group_"
 HYPERPARAMETER = re.compile(r"optimizer/(.*\.)?(learning_rate|momentum)(_group_\d+)?(\.\d+)?$")
 """The names under which MindSpore's optimizers keep hyperparameters in tensors."""
+SCRIPT_OUTPUTS = "extra/muster_history", "optimizer/muster_outputs"
+"""The recent outputs of an elastic script's training cell. No update depends on them."""
 Shapes = Mapping[str, tuple[int, ...]]
 
 
@@ -21,6 +23,7 @@ def map_stored_tensors(stored: Shapes, state: State, kept: Iterable[str] = ()) -
     The tensors in `kept` have their stored values already.
     """
     ignored = {*kept, *_find_renumbered_rates(stored, state), *_find_reshaped_rates(stored, state)}
+    ignored |= _find_new_script_state(stored, state)
     targets: dict[str, Array] = {}
     for name in sorted(set(state.names) - ignored):
         array = state.arrays[name]
@@ -41,6 +44,18 @@ def _find_reshaped_rates(stored: Shapes, state: State) -> set[str]:
     """Return the learning rates whose length or form (number, list or cell) has changed. They are not restored."""
     shapes = {name: state.describe(name).shape for name in state.names if name.startswith(RATE)}
     return {name for name in (*shapes, *stored) if name.startswith(RATE) and shapes.get(name) != stored.get(name)}
+
+
+def _find_new_script_state(stored: Shapes, state: State) -> set[str]:
+    """Return the state of an elastic script that release 0.6.0 did not store. It keeps its initial values.
+
+    That release recorded only the tensors among the cell's outputs, and no parameters of `jit_class` objects.
+    """
+    if SCRIPT_OUTPUTS[0] not in stored or SCRIPT_OUTPUTS[0] not in state.names:
+        return set()
+    shared = (name for name in SCRIPT_OUTPUTS if name in stored and name in state.names)
+    reshaped = {name for name in shared if stored[name] != state.describe(name).shape}
+    return reshaped | {name for name in state.names if name.startswith("extra/") and name not in stored}
 
 
 def _split_into_slices(stored: Shapes, name: str, array: Array) -> dict[str, Array]:

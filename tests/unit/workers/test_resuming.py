@@ -55,6 +55,16 @@ def test_a_rate_of_another_form_is_not_loaded(stored):
     assert map_stored_tensors(stored, create_state(2, 2)) == ({}, {RATE})
 
 
+def test_an_elastic_script_opens_a_checkpoint_without_its_new_outputs_and_helper_parameters():
+    stored = {"weight": (2,), "extra/muster_history": (8, 1), "optimizer/muster_outputs": (2,)}
+    shapes = stored | {"extra/muster_history": (8, 3), "optimizer/muster_outputs": (4,), "extra/counter": ()}
+    state = State({name: np.zeros(shape, "f4") for name, shape in shapes.items()}, ())
+    targets, ignored = map_stored_tensors(stored, state)
+    assert ([*targets], ignored) == (["weight"], shapes.keys() - {"weight"})
+    assert map_stored_tensors(shapes, state)[1] == set()
+    assert map_stored_tensors({}, State({"extra/counter": np.zeros(())}, ()))[1] == set()  # a program
+
+
 def test_a_replaced_frozen_weight_is_noted():
     state = State({"scale": np.ones(2), "table": np.ones(2)}, ())
     frozen = digest_tensors(state, state.names)

@@ -74,7 +74,7 @@ def adopt_script(work: Work) -> AdoptedScript:
     work = _apply_call(work, data, epoch_steps * (call.arguments["epoch"] - call.arguments["initial_epoch"]))
     refuse_data_state(data.dataset, cell, work.steps or 0, call.where)
     read_batch, sampling = _create_reader(work, Program(splitter.network, lambda _: None, data.dataset))
-    split = splitter.split(map(read_batch, _list_example_steps(sampling)))
+    split = splitter.split(map(read_batch, _list_example_steps(sampling)), world.collectives)
     history = Parameter(np.zeros((HISTORY_STEPS, len(split.followed)), np.float32), HISTORY, requires_grad=False)
     program = replace(split.program, dataset=data.dataset, extra_state=[*split.program.extra_state, history])
     callbacks = CallbackLoop(call, thread, world, splitter.network, data, read_batch, work.seed)
@@ -98,7 +98,7 @@ def _run_to_training(
     thread = ScriptThread(work.elastic_script, workspace.folder)
     world = World(work.shards, thread.name_caller, thread.refuse, worker)
     guard_target(work.device, is_on_cpu=is_reference)
-    intercept_training(thread)
+    intercept_training(thread, work.shards)
     python_path = os.environ.get("PYTHONPATH", "")
     running.set_up_environment(thread.folder, has_path="PATH" in work.environment)
     os.environ["PYTHONPATH"] = os.pathsep.join([python_path, os.environ["PYTHONPATH"]])  # child processes need Muster

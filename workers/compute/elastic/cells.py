@@ -36,22 +36,43 @@ def flatten_outputs(value: Any) -> tuple[Any, ...]:
     if isinstance(value, Tensor):
         return (value,)
     leaves = ()
-    if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
-        for item in value:
-            leaves += flatten_outputs(item)
+    for item in _list_items(value):
+        leaves += flatten_outputs(item)
     return leaves
+
+
+def flatten_results(value: Any) -> tuple[Any, ...]:
+    """Return what the callbacks follow: a training cell's tensors, and its numbers and arrays as tensors."""
+    if isinstance(value, Tensor):
+        return (value,)
+    if isinstance(value, (bool, int, float)):  # noqa: UP038 - MindSpore compiles no union
+        return (ops.scalar_to_tensor(float(value), ms.float32),)
+    if isinstance(value, (np.ndarray, np.generic)):  # noqa: UP038
+        return (Tensor(np.array(value, np.float32)),)
+    leaves = ()
+    for item in _list_items(value):
+        leaves += flatten_results(item)
+    return leaves
+
+
+def _list_items(value: Any) -> Any:
+    if isinstance(value, dict):
+        return tuple(value.values())
+    return value if isinstance(value, (tuple, list)) else ()  # noqa: UP038 - MindSpore compiles no union
 
 
 def rebuild_outputs(template: Any, leaves: Sequence[Any]) -> Any:
     """Return `template` with `leaves` in place of its tensors. It also runs compiled."""
     if isinstance(template, Tensor):
         return leaves[0]
-    if not isinstance(template, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
+    if not isinstance(template, (tuple, list, dict)):  # noqa: UP038 - MindSpore compiles no union
         return template
     items = ()
-    for item in template:
+    for item in _list_items(template):
         items += (rebuild_outputs(item, leaves),)  # type: ignore[assignment]
         leaves = leaves[len(flatten_outputs(item)) :]
+    if isinstance(template, dict):
+        return {key: items[index] for index, key in enumerate(template.keys())}
     return items
 
 
@@ -101,10 +122,13 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
 class Scratch:
     """What an update and its stand-in exchange with the rank. As no cell owns these parameters, they are not state."""
 
-    def __init__(self, network: nn.Cell, outputs: Any, columns: Sequence[Tensor]) -> None:
+    def __init__(self, network: nn.Cell, weights: Sequence[Parameter], outputs: Any, columns: Sequence[Tensor]) -> None:
         count = len(flatten_outputs(outputs))
         self.parameters: list[Parameter] = []
         self.watched = tuple(network.get_parameters())
+        trainable = (item for item in self.watched if item.requires_grad and item.is_floating_point())
+        self.tested = tuple({id(item): item for item in (*weights, *trainable)}.values())
+        """The parameters on which the test function depends. The cell may differentiate more than it optimizes."""
         self.is_updating = False
         """Whether the update is running or being compiled. Any other caller of the stand-in gets the network."""
         self.test: Parameter | None = None
@@ -238,7 +262,7 @@ class StandIn(nn.Cell):  # type: ignore[misc]
         scratch = self.muster_scratch
         like = cast(ops.isnan(ops.concat((scratch.values, scratch.values, scratch.values[:1]))), ms.float32)
         if scratch.test is not None:
-            term = ops.addn(apply(ops.partial(_compute_test_term, compute_phase(inputs)), self.muster_weights))
+            term = ops.addn(apply(ops.partial(_compute_test_term, compute_phase(inputs)), scratch.tested))
             return self.muster_fill((term - ops.stop_gradient(term)) * scratch.test, None)
         if isinstance(inputs[0], dict):
             if scratch.observe is not None:
@@ -297,7 +321,7 @@ def create_stand_in(network: nn.Cell, weights: Sequence[Parameter], outputs: Any
     members = {"__name__": __name__}
     exec(compile("".join(lines), file, "exec"), members)  # noqa: S102 - no user's text is in it
     kind = type("StandIn", (StandIn,), {"construct": members["construct"]})
-    return kind(network, weights, outputs, Scratch(network, outputs, batch[1:]))  # type: ignore[no-any-return]
+    return kind(network, weights, outputs, Scratch(network, weights, outputs, batch[1:]))  # type: ignore[no-any-return]
 
 
 class CellUpdate(nn.Optimizer):  # type: ignore[misc]
@@ -326,6 +350,6 @@ class CellUpdate(nn.Optimizer):  # type: ignore[misc]
         ops.assign(scratch.communicated, zero)
         record_weights(scratch)
         means = (zero,)  # MindSpore cannot stack nothing
-        for output in flatten_outputs(self.cell({GRADIENTS: gradients}, *scratch.columns)):
+        for output in flatten_results(self.cell({GRADIENTS: gradients}, *scratch.columns)):
             means += (cast(output, ms.float32).mean(),)  # type: ignore[assignment]
         return ops.assign(self.outputs, ops.stack(means))

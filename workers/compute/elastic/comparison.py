@@ -27,9 +27,11 @@ from workers.compute.elastic.cells import (
     StandIn,
     compute_phase,
     flatten_outputs,
+    flatten_results,
     record_weights,
 )
 from workers.compute.elastic.gradient_hooks import muting_hooks
+from workers.compute.internals.helpers import list_helper_parameters
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.eager.update import without_jit
 from workers.numerics.state import Array
@@ -162,7 +164,7 @@ class CellComparison:
         self._batch = batch
         self._outputs = outputs
         self._read_scale = read_scale
-        self._state = list(cell.get_parameters())
+        self._state = [*cell.get_parameters(), *list_helper_parameters(cell)]
         self._likes = flatten_outputs(outputs)
         self.shapes: set[tuple[tuple[int, ...], ...]] = set()
         """Of the columns after the first, in each uncompiled call of the network."""
@@ -193,7 +195,7 @@ class CellComparison:
         for each in reversed(samples):  # the first remain set
             scratch.set_samples(*each)
             outputs = self._run_update(1.0, mutes_hooks=True, amplitudes=amplitudes)[1]
-            means.append([[leaf.asnumpy().astype(float).mean() for leaf in flatten_outputs(step)] for step in outputs])
+            means.append([[leaf.asnumpy().astype(float).mean() for leaf in flatten_results(step)] for step in outputs])
         unknown = find_other_means(np.array(means[:-1]), np.array(means[-1]))
         return Usage(tuple(sorted(unknown)), calls_again)
 
@@ -273,4 +275,6 @@ def _copy_outputs(value: Any) -> Any:
     """A cell may return a parameter, such as its loss scale."""
     if isinstance(value, tuple | list):
         return tuple(map(_copy_outputs, value))
+    if isinstance(value, dict):
+        return {key: _copy_outputs(item) for key, item in value.items()}
     return Tensor(value.asnumpy().copy()) if isinstance(value, Tensor) else value

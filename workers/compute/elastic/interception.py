@@ -32,7 +32,7 @@ class TrainCall:
     where: Reason
 
 
-def intercept_training(script: ScriptThread) -> None:
+def intercept_training(script: ScriptThread, workers: int) -> None:
     """Make the script pause with its `TrainCall`, and make the call return when the script continues."""
     RUNS_SCRIPT.set()
     calls: list[TrainCall] = []
@@ -51,6 +51,8 @@ def intercept_training(script: ScriptThread) -> None:
             calls.append(TrainCall(arguments.pop("self"), arguments, sink_size, where))
             guard.close()
             script.pause(calls[0])
+            if workers > 1:  # further steps would see only the data of worker 0
+                guard.guard_weights(training_loop.get_train_network(calls[0].model).get_parameters())
 
         return pause
 

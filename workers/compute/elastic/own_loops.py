@@ -1,6 +1,7 @@
-"""Refusal of a training step that a script makes before its `Model.train` call."""
+"""Refusal of a training step that a script makes outside its `Model.train` call."""
 
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import wraps
 from typing import Any
@@ -25,15 +26,36 @@ class OwnLoopGuard:
         self._script = script
         self._optimizers = WeakSet[nn.Cell]()
         self._patches = ExitStack()
-        for kind in (*OPTIMIZERS, nn.TrainOneStepCell):
-            self._patches.enter_context(patch.object(kind, "__call__", self._refuse))
-        for kind in OPTIMIZERS:
-            self._patches.enter_context(patch.object(kind, "__init__", self._wrap_constructor(kind.__init__)))
-        self._patches.callback(wrap_compiled_calls(self._wrap_call))
+        self._is_guarded: Callable[[nn.Cell], bool] = lambda optimizer: True
+        self._patches.enter_context(patch.object(nn.TrainOneStepCell, "__call__", self._refuse))
+        self._patch_optimizers()
 
     def close(self) -> None:
         """Let the optimizers run."""
         self._patches.close()
+
+    def guard_weights(self, weights: Iterable[Parameter]) -> None:
+        """After `close`, refuse the steps of the present thread that update any of these parameters."""
+        guarded = set(map(id, weights))
+        thread = threading.current_thread()  # the rank's thread may have to repeat steps
+        self._is_guarded = lambda optimizer: (
+            threading.current_thread() is thread and not guarded.isdisjoint(map(id, optimizer.parameters))
+        )
+        self._patch_optimizers()
+
+    def _patch_optimizers(self) -> None:
+        for kind in OPTIMIZERS:
+            self._patches.enter_context(patch.object(kind, "__call__", self._wrap_step(kind.__call__)))
+            self._patches.enter_context(patch.object(kind, "__init__", self._wrap_constructor(kind.__init__)))
+        self._patches.callback(wrap_compiled_calls(self._wrap_call))
+
+    def _wrap_step(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        def step(optimizer: nn.Cell, *args: Any, **kwargs: Any) -> Any:
+            if self._is_guarded(optimizer):
+                self._refuse()
+            return call(optimizer, *args, **kwargs)
+
+        return step
 
     def _wrap_constructor(self, initialize: Callable[..., None]) -> Callable[..., None]:
         @wraps(initialize)
@@ -46,7 +68,8 @@ class OwnLoopGuard:
     def _wrap_call(self, call: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(call)
         def watch(*args: Any, **kwargs: Any) -> Any:
-            before = [(item, item.asnumpy().tobytes()) for each in self._optimizers for item in _list_witnesses(each)]
+            optimizers = filter(self._is_guarded, self._optimizers)
+            before = [(item, item.asnumpy().tobytes()) for each in optimizers for item in _list_witnesses(each)]
             result = call(*args, **kwargs)
             if any(item.asnumpy().tobytes() != value for item, value in before):
                 self._refuse()

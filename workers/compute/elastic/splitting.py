@@ -10,14 +10,22 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, nn, ops
+from mindspore import Parameter, Tensor, amp, nn, ops
 
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.cells.modes import STATISTICS
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_graph_mode
-from workers.compute.elastic.cells import CellUpdate, ScriptLoss, create_stand_in, flatten_outputs, rebuild_outputs
+from workers.compute.elastic.cells import (
+    CellUpdate,
+    Scratch,
+    ScriptLoss,
+    create_stand_in,
+    flatten_outputs,
+    flatten_results,
+    rebuild_outputs,
+)
 from workers.compute.elastic.comparison import (
     Agreement,
     Call,
@@ -31,6 +39,7 @@ from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, sel
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
 from workers.compute.internals.cells import get_children, has_hooks
+from workers.compute.internals.helpers import list_helper_parameters, list_helpers
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.factory import loss_scale
 from workers.numerics.state import Array
@@ -40,6 +49,12 @@ SCALE_ATTRIBUTES = "scale_sense", "loss_scale", "sens"
 """Where training cells keep their loss scale. Another factor would only change what underflows."""
 Batch = Sequence[Tensor]
 cast = ops.Cast()
+
+
+class UnknownNumber(float):
+    """The 0 that replaces a Python number or an array which Muster does not compute."""
+
+    muster_is_unknown = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +71,8 @@ class Split:
 
     @property
     def followed(self) -> tuple[Any, ...]:
-        """The tensors among `outputs`, whose means the callbacks get."""
-        return flatten_outputs(self.outputs)
+        """The values among `outputs` whose means the callbacks get, as tensors."""
+        return self._flatten(self.outputs)
 
     def compute_means(self, metrics: Mapping[str, float]) -> Array:
         """Return the mean of each of the cell's outputs in the last step, given that step's metrics."""
@@ -67,13 +82,32 @@ class Split:
 
     def build_outputs(self, means: Array) -> Any:
         """Return the cell's outputs for the callbacks. Each tensor is filled with its mean, or with 0 if unknown."""
-        known = (0 if position in self.unknown else mean for position, mean in enumerate(means))
-        leaves = [
-            Tensor(np.full(like.shape, mean), like.dtype) for like, mean in zip(self.followed, known, strict=True)
-        ]
-        for position in self.unknown:
-            leaves[position].muster_is_unknown = True  # the conformance check skips it
-        return rebuild_outputs(self.outputs, leaves)
+        known = (None if position in self.unknown else mean for position, mean in enumerate(means))
+        return self._fill(self.outputs, known)
+
+    def _flatten(self, outputs: Any) -> tuple[Any, ...]:
+        return flatten_outputs(outputs) if self.supervisor is None else flatten_results(outputs)
+
+    def _fill(self, like: Any, means: Iterator[Any]) -> Any:
+        if isinstance(like, tuple | list):
+            return tuple(self._fill(item, means) for item in like)
+        if isinstance(like, dict):
+            return {key: self._fill(item, means) for key, item in like.items()}
+        return _create_output(like, next(means)) if isinstance(like, Tensor) or self._flatten(like) else like
+
+
+def _create_output(like: Any, mean: Any) -> Any:
+    """Return a value of the same type and shape. The conformance check skips one whose mean is None."""
+    if isinstance(like, Tensor):
+        output = Tensor(np.full(like.shape, 0 if mean is None else mean), like.dtype)
+        if mean is None:
+            output.muster_is_unknown = True
+        return output
+    if mean is None:
+        return UnknownNumber()
+    if isinstance(like, np.ndarray):
+        return np.full_like(like, mean)
+    return like if np.float32(like) == mean else type(like)(mean)  # a constant keeps all its digits
 
 
 class CellSplitter:
@@ -93,11 +127,17 @@ class CellSplitter:
         """Whether a call of the network changes parameters, such as batch statistics."""
         self._refuse_communication()
 
-    def split(self, batches: Iterator[Batch]) -> Split:
-        """Return the program, given at least two micro-batches. Raises ProgramError if it would train otherwise."""
+    def split(self, batches: Iterator[Batch], collectives: Sequence[Collective]) -> Split:
+        """Return the program, given at least two micro-batches. Raises ProgramError if it would train otherwise.
+
+        `collectives` are all of the script's, since the cell may use one that is no child of it.
+        """
         first = next(batches)
+        is_stock = _is_stock(self._cell)
+        if not is_stock:
+            self._refuse_other_inputs(first)
         outputs, buffers = self._run_network(first)
-        split = self._split_stock(outputs) if _is_stock(self._cell) else self._split_custom(outputs, first, [*batches])
+        split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, [*batches], collectives)
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -126,6 +166,15 @@ class CellSplitter:
             if isinstance(cell, nn.SyncBatchNorm):
                 where = self._locate(self.network) or self._where
                 raise ProgramError(Reason.of("elastic_sync_batch_norm", where=where, name=path))
+
+    def _refuse_other_inputs(self, batch: Batch) -> None:
+        """Refuse a cell that computes the loss itself, or gives its network further arguments."""
+        try:
+            inspect.signature(self.network.construct).bind(*batch)
+        except TypeError:
+            why = Reason.of("elastic_cell_columns", name=type(self.network).__name__, count=len(batch))
+            name = type(self._cell).__name__
+            raise ProgramError(Reason.of("elastic_cell", where=self._where, name=name, why=why)) from None
 
     def _run_network(self, batch: Sequence[Tensor]) -> tuple[Any, dict[str, BufferKind]]:
         """Return an example of the network's outputs, and the buffers that it changes besides batch statistics."""
@@ -156,7 +205,9 @@ class CellSplitter:
         program = Program(network, lambda _: optimizer, (), on_gradients=hook)
         return Split(program, outputs)
 
-    def _split_custom(self, outputs: Any, first: Batch, others: Sequence[Batch]) -> Split:
+    def _split_custom(
+        self, outputs: Any, first: Batch, others: Sequence[Batch], collectives: Sequence[Collective]
+    ) -> Split:
         stand_in = create_stand_in(self.network, self._weights, outputs, first).set_train()
         stand_in.set_grad(self.network.requires_grad)
         _replace_child(self._cell, self.network, stand_in)
@@ -165,15 +216,15 @@ class CellSplitter:
         keeps_shapes = _have_equal_shapes(first, last) or all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
         last_outputs = outputs if keeps_shapes else self._run_network(last)[0]
         comparison = CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1))
-        agreement = self._compare(comparison)
+        agreement = self._compare(comparison, stand_in.muster_scratch)
         samples = list_samples(first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:])
         if len(comparison.shapes) == 1 and self._ignores_shapes(first, *comparison.shapes):
             stand_in.muster_scratch.expect_shapes(*comparison.shapes)
         usage = run_uncompiled(lambda: comparison.find_usage(samples))
         if self._has_forward_state:  # the further call would change it again
             usage = replace(usage, calls_again=False)
-        update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_outputs(agreement.outputs)))
-        collectives = self.list_collectives() if self._workers > 1 else []
+        update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_results(agreement.outputs)))
+        collectives = collectives if self._workers > 1 else ()
         for collective in collectives:
             collective.scratch = update.scratch
         likes = flatten_outputs(outputs)
@@ -182,12 +233,13 @@ class CellSplitter:
         read_ratio = _create_reader(scale, loss_scale(update))
         is_scaled = isinstance(scale, Parameter) or read_ratio() != 1
         read_scale = read_ratio if is_scaled else None
+        held = [item for item in list_helper_parameters(self._cell) if item is not scale]
         program = Program(
             ScriptLoss(self.network, read_scale, sums_all=agreement.sums_all, full_size=agreement.full_size),
             lambda _: update,
             (),
             on_gradients=_create_divider(read_ratio, loss_scale(update)),
-            extra_state=[scale] if isinstance(scale, Parameter) else [],
+            extra_state=_name_uniquely([scale, *held] if isinstance(scale, Parameter) else held),
         )
         return Split(program, agreement.outputs, update.muster_supervisor, usage.unknown)
 
@@ -214,13 +266,15 @@ class CellSplitter:
             results = run_uncompiled(lambda: ms.value_and_grad(self.network, None, self._weights)(*batch))
             return [leaf.asnumpy().astype(np.float64).ravel() for leaf in flatten_outputs(results)]
 
-    def _compare(self, comparison: CellComparison) -> Agreement:
+    def _compare(self, comparison: CellComparison, scratch: Scratch) -> Agreement:
         """Compare in PyNative mode, which spares two compilations. A difference counts only in the script's mode."""
         name = type(self._cell).__name__
         try:
             found = run_uncompiled(comparison.compare)
             if isinstance(found, Reason) and is_graph_mode():
                 found = comparison.compare()
+            if isinstance(found, Reason):
+                found = self._blame_other_gradients(comparison, scratch) or found
         except WorkerError:
             raise
         except Exception as error:
@@ -230,6 +284,15 @@ class CellSplitter:
         if isinstance(found, Reason):
             raise ProgramError(Reason.of("elastic_cell", where=self._where, name=name, why=found))
         return found
+
+    def _blame_other_gradients(self, comparison: CellComparison, scratch: Scratch) -> Reason | None:
+        """Name the parameters outside the optimizers, if the updates differ only because of their gradients."""
+        trained = set(map(id, self._weights))
+        names = [item.name for item in scratch.tested if id(item) not in trained]
+        scratch.tested = tuple(self._weights)
+        if not names or isinstance(run_uncompiled(comparison.compare), Reason):
+            return None
+        return Reason.of("elastic_cell_other_gradients", names=abridge(names))
 
 
 def _have_equal_shapes(one: Batch, other: Batch) -> bool:
@@ -281,10 +344,22 @@ def _replace_child(cell: nn.Cell, old: nn.Cell, new: nn.Cell) -> None:
 
 
 def _find_loss_scale(cell: nn.Cell) -> Parameter | float:
-    values = (getattr(cell, name, None) for name in SCALE_ATTRIBUTES)
+    scalers = (each for each in list_helpers(cell) if isinstance(each, amp.LossScaler))
+    values = [getattr(each, "scale_value", None) for each in scalers]
+    values += [getattr(cell, name, None) for name in SCALE_ATTRIBUTES]
     scales = (each for each in values if isinstance(each, Parameter | float | int))
     scale = next((each for each in scales if not isinstance(each, Parameter) or each.size == 1), 1.0)
     return scale if isinstance(scale, Parameter) else float(scale) or 1.0
+
+
+def _name_uniquely(parameters: list[Parameter]) -> list[Parameter]:
+    """The training state stores them by name, and two helper objects may each have a `counter`."""
+    names: set[str] = set()
+    for index, item in enumerate(parameters):
+        if item.name in names:
+            item.name = f"{item.name}.{index}"
+        names.add(item.name)
+    return parameters
 
 
 def _create_reader(scale: Parameter | float, divisor: float) -> Callable[[], Any]:

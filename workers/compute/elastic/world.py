@@ -12,7 +12,7 @@ from mindspore import Tensor, nn, ops
 
 from workers.common.messages.reason import Reason
 from workers.compute.elastic.cells import Scratch, flatten_outputs, sum_elements
-from workers.compute.internals.communication import ParallelMode, simulate_group
+from workers.compute.internals.communication import ParallelMode, replace_functions, simulate_group
 
 REFUSED_COLLECTIVES = "AllGather", "ReduceScatter", "AlltoAll", "AlltoAllV", "Send", "Receive", "NeighborExchange"
 DATA_PARALLEL_MODES = "stand_alone", "data_parallel"
@@ -67,6 +67,7 @@ class World:
         _replace_constructor(ops.Broadcast, lambda *_, **__: self._create(1))
         for name in REFUSED_COLLECTIVES:
             _replace_constructor(getattr(ops, name), lambda *_, name=name, **__: self._refuse(name))
+        replace_functions(self._refuse)
 
     def begin_training(self) -> None:
         """Report the standalone mode from now on, in which the rank compiles its graphs."""

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import mindspore as ms
@@ -24,6 +26,9 @@ WAKE_SECONDS = 0.02, 0.25
 STORE_RELEASE = (2, 10)
 NATIVE_INITS = ("init_cluster", "init_hccl")
 """The functions behind `init()`: one for MCCL and NCCL, and one for HCCL."""
+FUNCTION_MODULES = "mindspore.communication.comm_func", "mindspore.mint.distributed", "mindspore.ops.communication"
+COLLECTIVE_FUNCTIONS = re.compile(r"all_.*|(reduce|broadcast|gather|scatter|i?send|i?recv|batch_isend)(_.*)?")
+"""The functions of those modules that exchange data."""
 _stores: list[TCPStore] = []
 """Kept alive for the lifetime of the process group."""
 
@@ -57,6 +62,8 @@ def simulate_group(size: int, rank: int, check_mode: Callable[[str], None]) -> P
     ignored = "_check_parallel_envs", "_check_hccl", "_set_elegant_exit_handle", "_create_group_helper", "finalize_hccl"
     for name, answer in (answers | dict.fromkeys((*ignored, *NATIVE_INITS))).items():
         setattr(management, name, lambda *_, answer=answer, **__: answer)
+    for module in _import_function_modules():
+        module.barrier = _pass_barrier
     mode = ParallelMode()
 
     def set_mode(name: str) -> None:
@@ -73,6 +80,21 @@ def simulate_group(size: int, rank: int, check_mode: Callable[[str], None]) -> P
     context.get_parallel_mode = lambda: mode.name
     _auto_parallel_context._get_auto_parallel_context_func_map["parallel_mode"] = context.get_parallel_mode
     return mode
+
+
+def _import_function_modules() -> list[Any]:
+    return [import_module(name) for name in FUNCTION_MODULES if find_spec(name)]
+
+
+def _pass_barrier(group: Any = None, async_op: bool = False, device_ids: Any = None) -> None:
+    """A simulated group has no peer to wait for."""
+
+
+def replace_functions(call: Callable[[str], None]) -> None:
+    """Make each function that exchanges data run `call` with its name instead, for the rest of the process."""
+    for module in _import_function_modules():
+        for name in filter(COLLECTIVE_FUNCTIONS.fullmatch, dir(module)):
+            setattr(module, name, lambda *_, name=name, **__: call(name))
 
 
 def ignore_backend_name() -> None:

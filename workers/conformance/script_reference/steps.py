@@ -16,7 +16,8 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.common.messages.reason import Reason
-from workers.conformance.recordings import StateRecord, Unchecked, WorkerBatch, average_outputs, sketch
+from workers.compute.internals.helpers import list_helper_parameters
+from workers.conformance.recordings import NUMERIC_TYPES, StateRecord, Unchecked, WorkerBatch, average_outputs, sketch
 from workers.conformance.reference.findings import (
     PERTURBATIONS,
     SPREAD_FACTOR,
@@ -64,7 +65,7 @@ class PlainCell:
     def __init__(self, cell: nn.Cell, call: Callable[..., Any], group: Group, names: Iterable[str]) -> None:
         self._call = call
         self._group = group
-        self._parameters = list(cell.get_parameters())
+        self._parameters = [*cell.get_parameters(), *list_helper_parameters(cell)]
         cells = [each for _, each in cell.cells_and_names()]
         self._own_cells = [each for each in cells if not type(each).__module__.startswith("mindspore.")]
         optimizers = (each for each in cells if isinstance(each, nn.Optimizer))
@@ -108,7 +109,7 @@ class PlainCell:
             change(-number, column)  # type: ignore[misc]
         draws.begin(batch)
         with self._group.running_worker():
-            outputs = map_outputs(lambda item: Tensor(np.array(item.asnumpy())), self._call(*map(Tensor, columns)))
+            outputs = map_outputs(_copy_output, self._call(*map(Tensor, columns)))
             draws.end()
         for cell, attributes in zip(self._own_cells, self._attributes, strict=True):
             numbers = ((name, value) for name, value in attributes.items() if isinstance(value, int | float | Tensor))
@@ -164,10 +165,10 @@ class StepComparison:
 
     def allow_range_of_workers(self, *, is_custom: bool) -> None:
         """Accept an output between the workers' own if its type rounds their mean, or a custom cell computes it."""
-        outputs: list[Tensor] = []
+        outputs: list[Any] = []
         map_outputs(outputs.append, self._plain.outputs)
         for position, values in enumerate(self._plain.by_worker.T):
-            if position in self._job and (is_custom or outputs[position].dtype != ms.float32):
+            if position in self._job and (is_custom or getattr(outputs[position], "dtype", None) != ms.float32):
                 self._allowed[position] += float(np.abs(values - values.mean()).max())
 
     def is_overflow(self, weights: Iterable[str]) -> bool:
@@ -238,11 +239,24 @@ def write_data_in_place(parameters: Iterable[Parameter]) -> None:
     Tensor.assign_value = assign_value
 
 
-def map_outputs(convert: Callable[[Tensor], Any], outputs: Any) -> Any:
-    """Return a cell's outputs with each tensor converted, in the order of `average_outputs`."""
+def _copy_output(output: Any) -> Any:
+    return Tensor(np.array(output.asnumpy())) if isinstance(output, Tensor) else copy.copy(output)
+
+
+def fill_output(like: Any, mean: float) -> Any:
+    """Return a tensor, an array or a number like the given one, with `mean` in each element."""
+    if isinstance(like, Tensor):
+        return Tensor(np.full(like.shape, mean), like.dtype)
+    return np.full_like(like, mean) if isinstance(like, np.ndarray) else type(like)(mean)
+
+
+def map_outputs(convert: Callable[[Any], Any], outputs: Any) -> Any:
+    """Return a cell's outputs with each tensor, array and number converted, in the order of `average_outputs`."""
+    if isinstance(outputs, dict):
+        return {key: map_outputs(convert, item) for key, item in outputs.items()}
     if isinstance(outputs, tuple | list):
         return tuple(map_outputs(convert, item) for item in outputs)
-    return convert(outputs) if isinstance(outputs, Tensor) else outputs
+    return convert(outputs) if isinstance(outputs, (Tensor, *NUMERIC_TYPES)) else outputs
 
 
 def _match_names(parameters: Sequence[Parameter], names: Iterable[str]) -> dict[str, Parameter]:

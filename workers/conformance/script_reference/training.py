@@ -55,6 +55,7 @@ from workers.conformance.script_reference.steps import (
     PlainCell,
     StepComparison,
     StepResult,
+    fill_output,
     map_outputs,
     read_sketch,
     write_data_in_place,
@@ -292,7 +293,7 @@ class Training:
         if len(job.batches) == 1:
             return result.outputs
         means = iter(result.by_worker.mean(0))
-        return map_outputs(lambda item: Tensor(np.full(item.shape, next(means)), item.dtype), result.outputs)
+        return map_outputs(lambda item: fill_output(item, next(means)), result.outputs)
 
     def _compare(self, job: JobStep, result: StepResult) -> None:
         comparison = StepComparison(job, result, partial(self._cell.run, job.batches, self._draws), self._tolerance)
