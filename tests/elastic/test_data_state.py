@@ -38,6 +38,8 @@ class Source:
         self.is_late = is_late
         self.calls = 0
         self.epoch = 0
+        self.size = 1
+        self.records = [{"label": index} for index in range(8)]
         self.visits = np.zeros(ROWS, np.int64)
         self.counts = [0] * ROWS
         self.seen = []
@@ -113,6 +115,28 @@ def reorder_after_last_row(source, index):
     return int(source.order[0])
 
 
+def rescale_periodically(source, index):
+    source.calls += 1
+    if source.calls % 1009 == 0:
+        source.size = 2
+    return source.size
+
+
+def number_new_words(source, index):
+    return source.cache.setdefault(f"word {index}", len(source.cache))
+
+
+def track_maximum(source, index):
+    source.size = max(source.size, index)
+    return source.size
+
+
+def draw_size_in_first_row(source, index):
+    if index == 0:
+        source.size = np.random.randint(1000)
+    return source.size
+
+
 def cache_in_dict(source, index):
     return source.cache.setdefault(index, np.random.rand())
 
@@ -146,6 +170,10 @@ SCHEDULES = {
     count_for_one_epoch: "calls",
     count_in_shared_memory: "shared",
     reorder_after_last_row: "order",
+    rescale_periodically: "size",
+    number_new_words: "cache",
+    track_maximum: "size",
+    draw_size_in_first_row: "size",
 }
 
 
@@ -213,6 +241,45 @@ def test_caches_and_statistics_are_accepted():
     source = Source(keep_statistics)
     check(ds.GeneratorDataset(source, ["a"]))
     assert 0 < source.calls < ROWS
+
+
+def shift_a_copy(source, index):
+    record = dict(source.records[index % 8])
+    record["label"] += source.records[0]["label"]
+    return record["label"]
+
+
+def limit_errors(source, index):
+    if source.calls > 5:
+        raise RuntimeError("too many damaged files")
+    if index < 0:
+        source.calls += 1
+    return 0
+
+
+def cache_with_flags(source, index):
+    if not source.visits[index]:
+        source.visits[index] = 1
+        source.cache[index] = index % 2
+    return source.cache[index]
+
+
+@pytest.mark.parametrize("function", [shift_a_copy, limit_errors, cache_with_flags])
+def test_the_checks_accept_a_source_without_a_schedule_and_leave_it_intact(function):
+    source = Source(function)
+    check(ds.GeneratorDataset(source, ["a"], shuffle=False))
+    assert [source[index] for index in range(ROWS)] == [Source(function)[index] for index in range(ROWS)]
+
+
+def test_a_source_that_scales_its_stored_rows_is_refused():
+    table = np.ones(ROWS)
+
+    def scale_in_place(source, index):
+        table[index] *= 1 + (index > 100)
+        return table[index]
+
+    with pytest.raises(ProgramError, match=pattern("refused_reread")):
+        check(ds.GeneratorDataset(Source(scale_in_place), ["a"], shuffle=False))
 
 
 def test_counters_in_transforms_and_samplers_are_refused():

@@ -2,19 +2,19 @@
 
 Each rank reads only its part of the data, so a counter in a source or a transform runs slower than in plain MindSpore,
 and may never reach the value at which a schedule begins. Before the training, Muster therefore finds the counters that
-reading advances, gives them the values of later steps, and reads the first batch again. A cache must likewise not
-decide a sample, since each rank fills its own.
+reading advances, gives them the values of later steps, and reads the first batch again. Other state, such as a
+cache, must likewise not decide a sample, since each rank has its own.
 """
 
-import dis
+import ast
+import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import _lru_cache_wrapper, partial
-from itertools import pairwise
+from functools import _lru_cache_wrapper, cache, partial
 from pathlib import Path
-from types import CodeType
+from types import CellType, CodeType, FrameType
 from typing import Any
 
 import numpy as np
@@ -25,16 +25,16 @@ from workers.compute.elastic.observers import is_observing_callback
 from workers.compute.elastic.readings import MISSING, Change, Reading, list_changes, read_baseline, read_objects
 from workers.compute.elastic.training_objects import describe_outline
 from workers.compute.script.objects import describe_references
-from workers.data.feed import Feed, are_equal
+from workers.data.feed import UNSEEDED, Feed, are_equal
 from workers.data.generated import GeneratedRows, name_code
 from workers.data.script_data import ScriptPipeline
-from workers.data.seeding import preserving_generators
+from workers.data.seeding import GENERATORS, preserving_generators
 from workers.data.sources import PythonSource
 from workers.data.structure import list_dataset_callbacks
 from workers.numerics.state import Array
 from workers.program import Program
 from workers.snapshot.graph import ObjectGraph
-from workers.snapshot.nodes import Node, State, is_project_file
+from workers.snapshot.nodes import Global, Node, State, is_project_file
 from workers.snapshot.nodes import describe as describe_plainly
 
 GEOMETRIC_TRIALS = 12
@@ -46,6 +46,8 @@ CACHE_TRIAL_ROWS = 32
 EXTRA_PASSES = 8
 """Muster's own checks read some rows again, such as the first, by which a source may count its passes."""
 MUSTER_FOLDER = f"{Path(__file__).parents[2]}/"
+Increments = dict[int | None, set[Any]]
+"""Attributes and keys by the id of their owner. Global and closure variables are under None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +92,7 @@ def refuse_data_state(dataset: ScriptPipeline, cell: Any, steps: int, where: Rea
                 if isinstance(source, PythonSource) and isinstance(source.source, GeneratedRows):
                     _check_generator(source.source, source.origin, passes)
             if dataset.runs_user_code:
-                _check_caches(dataset)
+                _check_history(dataset)
                 _check_counters(dataset, steps * len(dataset.worker_pipelines), passes)
     except ProgramError as error:
         raise ProgramError(Reason.of("elastic_data", where=where, why=Reason.from_error(error))) from error
@@ -116,24 +118,46 @@ def _check_generator(rows: GeneratedRows, generator: Any, passes: int) -> None:
     rows.has_state = has_state
 
 
-def _check_caches(dataset: ScriptPipeline) -> None:
-    """Read rows after a read with another seed, undo both, and read them again. A cached augmentation differs."""
+def _check_history(dataset: ScriptPipeline) -> None:
+    """Read a few batches after reads in another order and with other seeds. They must always be the same."""
     _read_batches(dataset, [0], 0)  # every rank creates the same objects in its first read
     workers = len(dataset.worker_pipelines)
     count = len(dataset) // (workers * dataset.batch_size) * workers or 1  # a short step has smaller batches
-    read = partial(_read_batches, dataset, range(count // 2, count)[: -(-CACHE_TRIAL_ROWS // dataset.batch_size)])
+    middle = range(count // 2, count)[: -(-CACHE_TRIAL_ROWS // dataset.batch_size)]
+    numbers = sorted({min(1, count - 1), *middle, count - 1})
     graph = ObjectGraph({"dataset": dataset.original}, _describe_caches)
-    read(1)
-    if not _list_cached(list_changes(graph, read_baseline(graph), read_objects(graph))):
-        return
-    cached = read(0)
-    if not are_equal(read(0), cached):  # a counter or an own RNG, which have their own checks
-        return
+    expected = _read_batches(dataset, numbers, 0)
+    _read_batches(dataset, [0], 1)  # a schedule may draw in an epoch's first batch
     changes = list(list_changes(graph, read_baseline(graph), read_objects(graph)))
-    for change in changes:
-        _undo(graph, change)
-    if not are_equal(read(0), cached):
-        raise ProgramError(Reason.of("elastic_data_cache", names=abridge(_list_cached(changes))))
+    is_repeatable = are_equal(_read_batches(dataset, numbers, 0), expected)
+    after = read_objects(graph)
+    changes += list_changes(graph, read_baseline(graph), after)
+    if not is_repeatable:
+        if not any(isinstance(each.owner, GENERATORS) for each in changes):
+            _refuse(_name_changes(changes))
+        raise ProgramError(UNSEEDED)
+
+    def differs_after(history: list[int], seed: int) -> bool:
+        _restore(graph, read_baseline(graph))
+        try:
+            _read_batches(dataset, history, seed)
+            return not are_equal(_read_batches(dataset, numbers, 0), expected)
+        except Exception:  # noqa: BLE001 - `_restore` cannot reopen a file, or reset an array
+            return True
+
+    if not changes:
+        return
+    by_order = differs_after([0, *reversed(numbers)], 2)
+    by_seed = differs_after([*numbers, 0], 3)
+    is_inconclusive = differs_after([*numbers, 0], 0)  # it also refills the arrays as they were
+    _restore(graph, after)
+    if is_inconclusive:
+        return
+    cached = _name_changes(each for each in changes if not (_is_number(each.old) and _is_number(each.new)))
+    if by_seed and cached:
+        raise ProgramError(Reason.of("elastic_data_cache", names=abridge(cached)))
+    if by_order or by_seed:
+        _refuse(_name_changes(changes))
 
 
 def _read_batches(dataset: ScriptPipeline, numbers: Iterable[int], seed: int) -> tuple[Array, ...]:
@@ -143,10 +167,13 @@ def _read_batches(dataset: ScriptPipeline, numbers: Iterable[int], seed: int) ->
     return tuple(array for ids in batches for array in feed.read(ids, 0).arrays)
 
 
-def _list_cached(changes: Iterable[Change]) -> list[str]:
-    """Name what has changed, other than counters."""
-    others = (each for each in changes if not (_is_number(each.old) and _is_number(each.new)))
-    return [*dict.fromkeys(each.key[0] if each.is_entry else each.label for each in others)]
+def _name_changes(changes: Iterable[Change]) -> list[str]:
+    return [*dict.fromkeys(each.key[0] if each.is_entry else each.label for each in changes)]
+
+
+def _restore(graph: ObjectGraph, reading: Reading) -> None:
+    for change in list(list_changes(graph, reading, read_objects(graph))):
+        _undo(graph, change)
 
 
 def _undo(graph: ObjectGraph, change: Change) -> None:
@@ -173,10 +200,10 @@ def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
     graph = ObjectGraph({"dataset": dataset.original}, _describe_data)
     before = read_baseline(graph)
     arrays = {key: graph.objects[key[0]].copy() for key in before if _is_numeric_array(graph.objects[key[0]])}
-    with _recording_code() as codes:
+    with _recording_increments() as incremented:
         expected = _read_round(dataset, read)
     after = read_objects(graph)
-    counters = list(_find_counters(graph, before, after, arrays, _list_incremented(codes)))
+    counters = list(_find_counters(graph, before, after, arrays, incremented))
     affects = partial(_affects, graph, trials=_choose_trials(batches, passes), read=read, expected=expected)
     if counters and affects(counters):
         if feed.length <= MAX_MEASURED_ROWS:
@@ -187,8 +214,28 @@ def _check_counters(dataset: ScriptPipeline, batches: int, passes: int) -> None:
     _refuse([each.label for each in list_changes(graph, before, after) if isinstance(each.owner, Iterator)])
     if not are_equal(first, expected) and are_equal(read(), read()):  # an own RNG has its own check
         _refuse([each.label for each in list_changes(graph, before, after)] or ["dataset"])
+    _check_periods(graph, counters, read, expected)
     if passes > 1:
         _check_samplers(dataset, graph)
+
+
+def _check_periods(
+    graph: ObjectGraph, counters: list[Counter], read: Callable[[], tuple[Array, ...]], expected: tuple[Array, ...]
+) -> None:
+    """Let the counters pass 0, which takes a branch such as `if count % 640 == 0`. It must have no lasting effect."""
+    integers = [each for each in counters if isinstance(each.value, int)]
+    if not integers:
+        return
+    before = read_objects(graph)
+    for counter in integers:
+        replace(counter, value=-1).write(graph, 0)
+    with suppress(Exception):  # such as a division by the counter
+        read()
+    for counter in counters:
+        counter.write(graph, 0)
+    changes = list(list_changes(graph, before, read_objects(graph)))
+    if not are_equal(read(), expected):
+        _refuse(_name_changes(changes) or [each.change.label for each in integers])
 
 
 def _read_round(dataset: ScriptPipeline, read: Callable[[], tuple[Array, ...]]) -> tuple[Array, ...]:
@@ -255,7 +302,7 @@ def _affects(
             try:
                 if not are_equal(read(), expected):
                     return True
-            except LookupError:  # an index that the script's own code would have reset by then
+            except Exception:  # noqa: BLE001, S112 - a value that the script would have reset, or a limit on errors
                 continue
         return False
     finally:
@@ -264,7 +311,7 @@ def _affects(
 
 
 def _find_counters(
-    graph: ObjectGraph, before: Reading, after: Reading, arrays: Mapping[Any, Array], incremented: set[str]
+    graph: ObjectGraph, before: Reading, after: Reading, arrays: Mapping[Any, Array], incremented: Increments
 ) -> Iterator[Counter]:
     """Yield what has grown, and the integers that a branch of the same code increments, such as at a pass's end."""
     found = set()
@@ -284,7 +331,8 @@ def _find_counters(
     for key, members in after.items():
         owner = graph.objects[key[0]]
         is_entry = isinstance(owner, dict) and isinstance(members, list)
-        for name in incremented if is_entry or isinstance(members, dict) else ():
+        identity = None if isinstance(owner, Global | CellType) else id(owner)
+        for name in incremented.get(identity, ()) if is_entry or isinstance(members, dict) else ():
             member = "cell_contents" if key[0].endswith(f".{name}") and "cell_contents" in members else name
             value = (owner if is_entry else members).get(member)
             if _is_number(value) and (key, member) not in found:
@@ -300,34 +348,54 @@ def _is_numeric_array(item: Any) -> bool:
 
 
 @contextmanager
-def _recording_code() -> Iterator[set[CodeType]]:
-    """Collect the code that runs within the context."""
-    codes: set[CodeType] = set()
+def _recording_increments() -> Iterator[Increments]:
+    """Collect the targets of `+=` in the user's functions that run within the context, in any of their branches."""
+    increments: Increments = {}
+
+    def record(frame: FrameType, event: str, _: Any) -> None:
+        for target in _list_increment_targets(frame.f_code) if event == "return" else ():
+            with suppress(Exception):  # a variable that this call has not set
+                if isinstance(target, ast.Name):
+                    increments.setdefault(None, set()).add(target.id)
+                    continue
+                owner = _evaluate(target.value, frame)
+                member = target.attr if isinstance(target, ast.Attribute) else _evaluate(target.slice, frame)
+                for each in (owner, *type(owner).__mro__):  # its class may have the initial value
+                    increments.setdefault(id(each), set()).add(member)
+
     previous = sys.getprofile()
-    sys.setprofile(lambda frame, event, _: codes.add(frame.f_code))
+    sys.setprofile(record)
     try:
-        yield codes
+        yield increments
     finally:
         sys.setprofile(previous)
 
 
-def _list_incremented(codes: set[CodeType]) -> set[str]:
-    """Return the attributes, variables and keys to which the user's code applies `+=`, other than local variables."""
-    names = set()
-    for code in codes:
-        if not is_project_file(code.co_filename) or code.co_filename.startswith(MUSTER_FOLDER):
-            continue
-        instructions = [each for each in dis.get_instructions(code) if each.opname != "SWAP"]
-        for operation, store in pairwise(instructions):
-            if operation.argrepr != "+=":
-                continue
-            if store.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"):
-                names.add(store.argval)
-            elif store.opname == "STORE_SUBSCR":
-                line = store.positions and store.positions.lineno
-                same_line = (each for each in instructions if each.positions and each.positions.lineno == line)
-                names.update(each.argval for each in same_line if each.opname == "LOAD_CONST")
-    return {name for name in names if isinstance(name, str)}
+@cache
+def _list_increment_targets(code: CodeType) -> list[ast.Name | ast.Attribute | ast.Subscript]:
+    """Return what a function of the user's increments, other than its local variables."""
+    file = code.co_filename
+    if not is_project_file(file) or file.startswith(MUSTER_FOLDER):
+        return []
+    lines = {line for _, _, line in code.co_lines()}
+    nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
+    targets = (node.target for node in nodes if isinstance(node, ast.AugAssign) and isinstance(node.op, ast.Add))
+    variables = {*code.co_varnames, *code.co_cellvars}
+    return [each for each in targets if each.lineno in lines and getattr(each, "id", None) not in variables]
+
+
+def _evaluate(node: ast.expr, frame: FrameType) -> Any:
+    """Return the value of a chain of attributes and keys. Raise an error for any other expression."""
+    match node:
+        case ast.Name():
+            return (frame.f_locals if node.id in frame.f_locals else frame.f_globals)[node.id]
+        case ast.Attribute():
+            return getattr(_evaluate(node.value, frame), node.attr)
+        case ast.Subscript() if isinstance(owner := _evaluate(node.value, frame), dict | list | tuple):
+            return owner[_evaluate(node.slice, frame)]
+        case ast.Call(func=ast.Name(id="type"), args=[argument]):
+            return type(_evaluate(argument, frame))
+    return ast.literal_eval(node)
 
 
 def _describe_caches(item: Any) -> Node:
