@@ -174,6 +174,14 @@ def test_shuffled_shards_of_files_cover_the_dataset(tmp_path, kind):
     assert rows[:5] != sorted(rows[:5])
 
 
+def test_mindrecord_shards_of_consecutive_rows_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("MS_DEV_MINDRECORD_SHARD_BY_BLOCK", "True")
+    with pytest.raises(ProgramError, match=pattern("elastic_data_option")):
+        divide(write_files("MindRecord", tmp_path), 2)
+    (tmp_path / "shuffled").mkdir()
+    divide(write_files("MindRecord", tmp_path / "shuffled", shuffle=True), 2)
+
+
 def test_shards_of_different_lengths_are_refused(tmp_path):
     with pytest.raises(ProgramError, match=pattern("elastic_uneven_shards")):
         divide(write_files("TFRecord", tmp_path, shard_equal_rows=False), 2)

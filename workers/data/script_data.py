@@ -6,6 +6,7 @@ The script builds the pipeline of worker 0. The other workers get copies of it w
 import copy
 import hashlib
 import math
+import os
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -40,6 +41,7 @@ from workers.numerics.sampling import Ids, permutation
 from workers.program import Program
 
 GLOBAL_SHUFFLE_FLAG = 2
+BLOCK_VARIABLE = "MS_DEV_MINDRECORD_SHARD_BY_BLOCK"
 FUNCTION_OPTIONS = "per_batch_map", "operations"
 Attribute = tuple[str, str]
 """The class of a Python sampler, and the name of one of its integers."""
@@ -260,10 +262,18 @@ def _copy_checked(pipeline: Any) -> Any:
             raise ProgramError(Reason.of("elastic_data_option", option="concat().use_sampler(DistributedSampler)"))
         if getattr(own, "num_padded", 0):
             raise ProgramError(Reason.of("elastic_data_option", option="padded_sample"))
+        if _is_sharded_by_block(own):
+            raise ProgramError(Reason.of("elastic_data_option", option=f"{BLOCK_VARIABLE}=True with shuffle=False"))
         if own.get_init_step():
             raise ProgramError(Reason.of("elastic_data_option", option="set_init_step()"))
 
     return _copy_tree(pipeline, change)
+
+
+def _is_sharded_by_block(source: Any) -> bool:
+    """Return whether each worker reads consecutive rows. After a shuffle, either division gives it random rows."""
+    is_enabled = isinstance(source, ds.MindDataset) and os.environ.get(BLOCK_VARIABLE, "").lower() == "true"
+    return is_enabled and source.is_sharded() and not has_random_order(source)
 
 
 def _copy_for_worker(pipeline: Any, worker: int, ranks: Collection[Attribute], seed: int) -> Any:
