@@ -61,7 +61,7 @@ def start(act, **held):
     script = SimpleNamespace(
         state={"penalty": 1.0, "best": 0.0}, terms={"first": 1.0}, stages=[1.0], frozen={"a"}, closed=closed
     )
-    script.args = argparse.Namespace(gamma=1.0, best=0.0)
+    script.args = argparse.Namespace(gamma=1.0, loss=0.0, monitor="loss", results={})
     script.read_closure = lambda: closed[0]
     samples = Samples()
     crop = ms.dataset.vision.CenterCrop(2)
@@ -131,7 +131,9 @@ def test_a_change_between_two_steps_is_named(name):
 def test_what_the_training_does_not_read_may_change_again_and_again():
     def evaluate(script):
         script.state["epoch"] = script.state.get("epoch", 0) + 1
-        script.args.best += 1
+        script.args.loss += 1
+        script.args.results[script.state["epoch"]] = 0.5
+        script.network.masks.pop((1, 2), None)
         script.crop(np.zeros((4, 4, 3), np.uint8))
         script.network(ms.ops.ones((script.state["epoch"] + 1, 2)))
         assert not ms.Tensor(script.samples.large).any()
@@ -198,3 +200,11 @@ def test_data_that_no_callback_reaches_is_compared_only_between_epochs():
     with training.watching(is_between_epochs=True) as changed:
         CHANGES["medium"](reach)
     assert changed == ["dataset.children[0].source.medium"]
+
+
+def test_between_epochs_a_large_array_is_refused_only_if_its_values_change():
+    reach, training = start(None)
+    for limit, count in ((0, 0), (1, 1)):
+        with training.watching(is_between_epochs=True) as changed:
+            reach.view[reach.view < limit] = limit
+        assert len(changed) == count

@@ -51,13 +51,15 @@ from workers.snapshot.graph import ObjectGraph
 from workers.snapshot.nodes import MAX_INSPECTED_BYTES, Node, State, attributes, is_project_file, nested_code
 
 PROTECTED_BYTES = 16 << 20
-"""A larger array is read-only while callbacks run."""
+"""A larger array is read-only while callbacks run, unless it is compared."""
 BULK_BYTES = 64 << 10
 BULK_LENGTH = 256
 DATASET_INPUTS = frozenset(DATASET_PARTS) - {"batch_size"}
 """The attributes through which a callback can get from a pipeline to its data."""
 CONTEXT_CELLS = frozenset({"train_network", "network", "optimizer", "loss_fn"})
 """The entries of a callback's context that are cells."""
+ATTRIBUTE_LOOKUPS = frozenset({"getattr", "hasattr", "attrgetter", "vars", "__dict__", "asdict", "eval"})
+"""The names with which code reads an attribute whose name is a string."""
 SHARED_NUMBERS: Any = sharedctypes.Synchronized, ctypes.c_int.__base__
 SHARED_ARRAYS: Any = sharedctypes.SynchronizedArray, ctypes.Array
 
@@ -108,6 +110,7 @@ class TrainingObjects:
         if self.names.isdisjoint(("environ", "getenv")):
             self._step_keys.remove((self.graph.paths[id(os.environ)], 0))
         self._protected = _list_protected(self.graph.objects.values(), reached)
+        self._never_compared = [each for each in self._protected if _find_base(each).nbytes > MAX_INSPECTED_BYTES]
 
     def _learn_from_startup(self) -> None:
         unused = self._unused
@@ -131,7 +134,7 @@ class TrainingObjects:
             self._scratch.add((id(change.owner), change.member))
         changed: list[str] = []
         iterators = list_iterators()
-        with _protecting(self._protected):
+        with _protecting(self._never_compared if is_between_epochs else self._protected):
             yield changed
         if any(key not in iterators and _prefetches_in_python(each) for key, each in list_iterators().items()):
             self._notes.setdefault("iterator", Reason.of("elastic_kept_iterator"))
@@ -203,10 +206,12 @@ class TrainingObjects:
         if (id(owner), change.member) in self._scratch:
             return False
         if change.is_entry:
-            return change.old is not MISSING or self._reads_new_key(change)
+            is_evicted = change.new is MISSING and id(owner) in self._caches
+            return self._reads_new_key(change) if change.old is MISSING else not is_evicted
         if change.member is MISSING or isinstance(owner, nn.Cell | Parameter | ds.Dataset):
             return True
-        return change.member in self.names or change.member in self._strings or self._is_option(change)
+        is_looked_up = change.member in self._strings and not self.names.isdisjoint(ATTRIBUTE_LOOKUPS)
+        return change.member in self.names or is_looked_up or self._is_option(change)
 
     def _is_option(self, change: Change) -> bool:
         """Return whether this is an option that a library's object reads, as opposed to a value that it caches."""
@@ -223,9 +228,9 @@ class TrainingObjects:
             return key in self.names
         if self._is_private_to_library(change.key[0]):
             return False
-        if not isinstance(key, str) or key in self.names or key in self._strings:
+        if key in self.names or key in self._strings:
             return True
-        return not self._is_record(change.owner) and self._is_named(change.key[0])
+        return not (isinstance(key, str) and self._is_record(change.owner)) and self._is_named(change.key[0])
 
     def _is_private_to_library(self, path: str) -> bool:
         """Return whether this is an attribute of a library's object, and none of the user's code names it."""
