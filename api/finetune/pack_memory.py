@@ -1,6 +1,6 @@
 """A cautious estimate of the NPU memory that supervised fine-tuning needs for a pack, from the planner's model.
 
-The factors cover what the recipe saves on the emulator beyond that model; see docs/decisions/text.md.
+The factors cover what the recipe saves on the emulator beyond that model; see docs/decisions/language-models.md.
 """
 
 from dataclasses import replace

@@ -1,7 +1,7 @@
 """The one rule by which the service deletes a job's files: the database owns the storage, and has a proof.
 
 Each method requires one kind of proof that no progress is lost. The absence of a file or of a row is never one, because
-a copy or a restore may be under way. docs/decisions/deletion.md lists the callers.
+a copy or a restore may be under way. docs/decisions/fault-tolerance.md lists the callers.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,6 +1,6 @@
 """Bandwidth models of the transports of Muster's programs on accelerators: through host memory, or with HCCL.
 
-docs/decisions/planner.md gives the source of each default. None was measured on an accelerator.
+docs/decisions/parallelism.md gives the source of each default. None was measured on an accelerator.
 """
 
 from dataclasses import dataclass

@@ -1,6 +1,7 @@
 """No choice that depends on the ranks or on free memory changes a gradient or a moment.
 
-docs/decisions/numbers.md lists the choices. choice_runs.py reverses those of one rank. Real ranks cover the layouts.
+docs/decisions/reproducibility.md lists the choices. choice_runs.py reverses those of one rank.
+Real ranks cover the layouts.
 """
 
 import errno

@@ -14,7 +14,7 @@ DRAWS = 20
 TOLERANCE = 1e-4
 COMPARED = ("gradient of", "update of", "logits of", "exported")
 KNOWN_MISSES = {("glm4_moe", 10): 2e-4}
-"""Bounds on the draws that exceed the tolerance. docs/decisions/experts.md explains this one's 1.4e-4."""
+"""Bounds on the draws that exceed the tolerance. docs/decisions/language-models.md explains this one's 1.4e-4."""
 
 
 def list_seeds(family):

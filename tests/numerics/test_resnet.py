@@ -54,5 +54,5 @@ def test_weights_and_gradients_take_94_mb_each(tmp_path: Path) -> None:
 
 @pytest.mark.endurance
 def test_activations_of_32_images_exceed_one_gigabyte(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")  # avoids a slow kernel; see docs/decisions/convolutions.md
+    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")  # avoids a slow kernel; see docs/decisions/runtime.md
     assert 1e9 < needs(tmp_path, 224, 32).activations < 4e9

@@ -1,4 +1,4 @@
-"""Only the modules whose proofs docs/decisions/deletion.md lists delete stored files."""
+"""Only the modules whose proofs docs/decisions/fault-tolerance.md lists delete stored files."""
 
 import re
 from pathlib import Path

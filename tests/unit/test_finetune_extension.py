@@ -56,8 +56,8 @@ COMMANDS = {
 }
 
 
-def read_examples(page):
-    return re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "contributing" / page).read_text("utf-8"), re.DOTALL)
+def read_examples():
+    return re.findall(r"```python\n(.*?)```", (ROOT / "docs/contributing/extending.md").read_text("utf-8"), re.DOTALL)
 
 
 def insert_after(path, marker, text):
@@ -71,8 +71,7 @@ def extended(tmp_path_factory):
     """Add a family in two files, an objective in two, and an option in one. Return what the interfaces show."""
     work = tmp_path_factory.mktemp("extended")
     recipe = shutil.copytree(FOLDER, work / "recipes" / "finetune")
-    (family, option) = read_examples("model-family.md")
-    [objective] = read_examples("objective.md")
+    family, option, objective, *_ = read_examples()
     for package, name, source in (("models", "my_llama", family), ("objectives", "chosen", objective)):
         (recipe / package / f"{name}.py").write_text(source, "utf-8")
         insert_after(recipe / package / "__init__.py", "MODULES = (", f'"{name}",')

@@ -41,7 +41,7 @@ def test_the_lora_records_have_no_common_prefix():
 
 
 def test_the_doctor_compares_the_mfu_with_the_published_estimates():
-    page = (ROOT / "docs/decisions/operators.md").read_text("utf-8")
+    page = (ROOT / "docs/decisions/runtime.md").read_text("utf-8")
     published = dict(re.findall(r"^\| Qwen3-8B \| (\S+) \|.* (\S+) \|$", page, re.MULTILINE))
     declared = {f"{length:,}": f"{100 * low:.0f}–{100 * high:.0f}" for length, (low, high) in ESTIMATED_MFU.items()}
     assert declared.items() <= published.items(), "copy the study's ranges to service/planning/assumptions.py"

@@ -1,1 +1,1 @@
-"""The conformance check: compares a job's first steps with plain MindSpore (docs/decisions/conformance.md)."""
+"""The conformance check: compares a job's first steps with plain MindSpore (docs/decisions/reproducibility.md)."""

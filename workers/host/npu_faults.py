@@ -2,7 +2,7 @@
 
 A status is only the highest severity of a chip's faults: a hot chip has an Alarm, and one that may compute wrong
 results a Warning. The lists classify events of the 910B's and the 950's drivers by MindCluster's default handling (see
-docs/decisions/devices.md). Any other code is a failure if the status is Alarm or Critical.
+docs/decisions/runtime.md). Any other code is a failure if the status is Alarm or Critical.
 """
 
 import re

@@ -44,7 +44,7 @@ TIMEOUT_SECONDS = 120.0
 def find_device_access(kind: DeviceKind, outer: Mapping[str, str]) -> tuple[set[str], dict[str, str]]:
     """Return the device files that a host's team needs, and the visibility variable with which it finds its device.
 
-    Ascend's driver needs the files of all NPUs, also to keep their numbers; see docs/decisions/isolation.md.
+    Ascend's driver needs the files of all NPUs, also to keep their numbers; see docs/decisions/clusters.md.
     """
     if kind == "cpu" or (visible := outer.get(VISIBLE_VARIABLES[kind])) is None:
         return set(), {}

@@ -1,6 +1,6 @@
 """Execution of a network through views of its cells, which replace some `construct` methods and change no cell.
 
-On CPUs, the replacements compute on NumPy arrays that share the tensors' memory; see docs/decisions/threads.md.
+On CPUs, the replacements compute on NumPy arrays that share the tensors' memory; see docs/decisions/reproducibility.md.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,1 +1,1 @@
-"""Isolation of teams on a node: accounts, Landlock and resource limits. See docs/decisions/isolation.md."""
+"""Isolation of teams on a node: accounts, Landlock and resource limits. See docs/decisions/clusters.md."""

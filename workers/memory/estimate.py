@@ -1,6 +1,6 @@
 """Estimate of a rank's peak RSS or device memory in blocks and eager mode, from the startup trace and its blocks.
 
-See docs/decisions/planner.md for the components of the estimate.
+See docs/decisions/parallelism.md for the components of the estimate.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Stateless 1-bit gradient quantization with a randomized Hadamard transform (docs/decisions/compression.md).
+"""Stateless 1-bit gradient quantization with a randomized Hadamard transform (docs/decisions/communication.md).
 
 Each block of 256 values is rotated, and encoded as its signs and one scale. The rotation depends only on a key and the
 block's identity. Blocks are first rounded to small integers, so that all sums and matmuls are exact. The result is

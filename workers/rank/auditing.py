@@ -1,7 +1,7 @@
 """Detection of silent data corruption: each data-parallel replica recomputes the micro-batches of the next one.
 
 After a mismatch, all replicas repeat the disputed work and vote. Every rank then fails, because the error may have
-entered the all-reduce of earlier steps. See docs/decisions/diagnosis.md.
+entered the all-reduce of earlier steps. See docs/decisions/fault-tolerance.md.
 """
 
 import math

@@ -2,7 +2,7 @@
 
 Each rank keeps a copy of its whole partition until the checkpoint is published, so any one replica can complete the
 save. All members write a shard of every save, in step order. A published checkpoint therefore implies that all earlier
-pinned ones are published, and a restart finds or recomputes each of them. See docs/decisions/checkpoints.md.
+pinned ones are published, and a restart finds or recomputes each of them. See docs/decisions/fault-tolerance.md.
 """
 
 from collections.abc import Collection, Sequence

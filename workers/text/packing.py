@@ -15,7 +15,7 @@ PACKING_WINDOW = 4096
 STEP_GROWTH = 1.55
 MIN_GROWING_STEPS = 100
 MIN_FILLED_STEPS = 1000
-"""docs/decisions/text.md has the held-out losses behind these three."""
+"""docs/decisions/language-models.md has the held-out losses behind these three."""
 
 
 def select_validation(count: int, fraction: float) -> Iterator[int]:

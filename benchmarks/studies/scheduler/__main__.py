@@ -11,7 +11,7 @@ The policy's constants were tuned on `tuned-160` and `tuned-320`, so their resul
 held out, but draw on the same trace and models.
 
 These figures are not comparable with Pollux's own, whose simulator is about 10% more pessimistic and whose policy
-changes the batch size. The data is not part of this repository: see docs/decisions/scheduler.md.
+changes the batch size. The data is not part of this repository: see docs/decisions/clusters.md.
 
 The pass has 2,000 jobs of 20 teams, with 3 or 4 priorities and 9 resource shapes, on 512 nodes of 8 NPUs. It is the
 median of 7, with the claims of unchanged jobs cached as in the controller. On a cluster of this size, the controller

@@ -2,7 +2,7 @@
 
 Failures of one kind are in a row until the job makes enough new steps between two of them. Only a new highest step
 counts, so a job that redoes the same steps after each restart uses up its budget, however long each attempt runs.
-A budget that the spec sets counts over the job's whole life. See docs/decisions/regroup.md.
+A budget that the spec sets counts over the job's whole life. See docs/decisions/fault-tolerance.md.
 """
 
 from collections.abc import Iterable, Sequence

@@ -2,7 +2,8 @@
 
 A job's own code can cause any difference between its ranks, so a job may blame nodes only a few times. It regains that
 right by training without the fault for far longer than the fault took to appear, which a periodic bug never does.
-Beyond the limit, the fault must reproduce on the same node, far sooner than before. See docs/decisions/bad-nodes.md.
+Beyond the limit, the fault must reproduce on the same node, far sooner than before.
+See docs/decisions/fault-tolerance.md.
 """
 
 from collections.abc import Iterable, Sequence

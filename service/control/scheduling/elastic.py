@@ -4,7 +4,7 @@ Every job first gets its minimum size. The remaining ranks maximize the sum of
 
     speedup * (ORDER_OFFSET + jobs with more work left) ** ORDER_EXPONENT
 
-greedily, by utility per unit of capacity. See docs/decisions/scheduler.md for the origin of the constants.
+greedily, by utility per unit of capacity. See docs/decisions/clusters.md for the origin of the constants.
 """
 
 from collections.abc import Iterator, Sequence

@@ -6,7 +6,8 @@ from service.settings import ROOT
 
 
 def test_each_choice_has_a_test_that_exists():
-    section = (ROOT / "docs/decisions/numbers.md").read_text().partition("## Choices that depend on ranks or memory")[2]
+    page = (ROOT / "docs/decisions/reproducibility.md").read_text()
+    section = page.partition("## Choices that depend on ranks or memory")[2]
     _, _, *rows = re.search(r"(^\|.*\n)+", section, re.M)[0].splitlines()
     cells = [row.split("|")[-2] for row in rows]
     assert all("Drawn" in cell or "`test_" in cell for cell in cells)

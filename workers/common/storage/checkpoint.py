@@ -1,7 +1,7 @@
 """Asynchronous sharded checkpoint saving.
 
 Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, verifies it, and writes
-a completion marker. Publishing the manifest commits the checkpoint. See docs/decisions/checkpoints.md.
+a completion marker. Publishing the manifest commits the checkpoint. See docs/decisions/fault-tolerance.md.
 """
 
 import heapq

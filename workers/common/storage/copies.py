@@ -1,6 +1,6 @@
 """Local copies of a rank's tensors, which let a checkpoint be uploaded long after its step.
 
-Small states are copied in memory, and large ones into unnamed files in TMPDIR. See docs/decisions/checkpoints.md.
+Small states are copied in memory, and large ones into unnamed files in TMPDIR. See docs/decisions/fault-tolerance.md.
 """
 
 import logging

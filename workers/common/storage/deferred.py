@@ -1,7 +1,7 @@
 """Deferred server-side copies of the checkpoint that a job starts from, so that its submission does not wait for them.
 
 The submission stores the list of files. They are copied before the new job starts, and before the source job deletes
-any checkpoint file, whichever comes first. Several processes may do so at once. See docs/decisions/checkpoints.md.
+any checkpoint file, whichever comes first. Several processes may do so at once. See docs/decisions/fault-tolerance.md.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Frozen weights in device memory, which a save downloads only if the storage lacks their files.
 
 The writer thread knows what is stored, but only the training thread may call MindSpore, so one asks the other. The
-weights never change, so the answer may come steps later. See docs/decisions/checkpoints.md.
+weights never change, so the answer may come steps later. See docs/decisions/fault-tolerance.md.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""Write-once object storage in an S3 bucket, through obstore. See docs/decisions/object-storage.md."""
+"""Write-once object storage in an S3 bucket, through obstore. See docs/decisions/clusters.md."""
 
 import hashlib
 import math

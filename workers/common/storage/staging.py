@@ -2,7 +2,7 @@
 
 Before the trainer modifies the state, it waits until the unwritten remainder fits a bounded staging buffer, and copies
 it there. With an object store or a slow folder, it spills the excess to local disk instead of waiting.
-See docs/decisions/checkpoints.md.
+See docs/decisions/fault-tolerance.md.
 """
 
 import contextlib

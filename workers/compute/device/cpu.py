@@ -54,7 +54,7 @@ def numeric_cpu(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
 
 
 def avoid_reference_convolution() -> None:
-    """Limit oneDNN to AVX2, unless the user has chosen. It reads the limit once; see docs/decisions/convolutions.md."""
+    """Limit oneDNN to AVX2, unless the user has chosen. It reads the limit once; see docs/decisions/runtime.md."""
     has_avx512 = "avx512f" in numeric_cpu()["instructions"].split()
     if has_avx512 and not _list_overrides(ONEDNN_LIMITS, os.environ):
         os.environ[ONEDNN_LIMITS[0]] = "AVX2"

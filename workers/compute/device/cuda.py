@@ -1,4 +1,4 @@
-"""NVIDIA GPUs through MindSpore's CUDA 11 plugin. Not run on hardware; see docs/decisions/devices.md."""
+"""NVIDIA GPUs through MindSpore's CUDA 11 plugin. Not run on hardware; see docs/decisions/runtime.md."""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""Ascend NPUs through CANN. Tested on an emulator, never on hardware; see docs/decisions/devices.md."""
+"""Ascend NPUs through CANN. Tested on an emulator, never on hardware; see docs/decisions/runtime.md."""
 
 import importlib
 import os

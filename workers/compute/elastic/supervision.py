@@ -1,7 +1,7 @@
 """Run-time checks that a training cell's update around its `StandIn` is the one that each worker would make.
 
 In every step, the stand-in records how the cell has used it. What the cell does with its other values shows only in the
-result, so a *trial* runs the update on other values, compares the state, and undoes it. See docs/decisions/elastic.md.
+result, so a *trial* runs the update on other values, compares the state, and undoes it. See docs/decisions/scripts.md.
 """
 
 import io

@@ -1,7 +1,7 @@
 """Gradients in an NPU's memory, from their accumulation to the optimizer update.
 
 The device computes the mean, the norm and the digests, whether the sums have stayed there or have passed through the
-host's all-reduce. So the results do not depend on the transport. See docs/decisions/hccl.md.
+host's all-reduce. So the results do not depend on the transport. See docs/decisions/communication.md.
 """
 
 from collections import defaultdict

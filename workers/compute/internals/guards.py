@@ -1,4 +1,4 @@
-"""Version guards: the builds of MindSpore on which each native hook may run; see docs/decisions/native-hooks.md.
+"""Version guards: the builds of MindSpore on which each native hook may run; see docs/decisions/runtime.md.
 
 A wrong native call crashes the process or corrupts its memory. So a hook checks its guard first, even before its probe.
 """

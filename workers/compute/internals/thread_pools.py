@@ -1,7 +1,7 @@
 """Pinning of MindSpore's and oneDNN's thread counts, so that CPU kernels give the same results on any machine.
 
 The way a kernel splits its work decides the order of its additions. MindSpore and oneDNN derive the split from the
-core count, the affinity mask and timing measurements; see docs/decisions/threads.md.
+core count, the affinity mask and timing measurements; see docs/decisions/reproducibility.md.
 """
 
 import ctypes

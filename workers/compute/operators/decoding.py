@@ -1,7 +1,7 @@
 """The operators of a rollout on Ascend: attention to a key-value cache, and sampling.
 
 Attention's operands have the layout BSH, which is (sequences, tokens, heads × size). The recipes of stored jobs may use
-SBH, with the tokens first, in which CANN transposes the cache of a large batch. See docs/decisions/operators.md.
+SBH, with the tokens first, in which CANN transposes the cache of a large batch. See docs/decisions/runtime.md.
 """
 
 from collections.abc import Callable, Iterator

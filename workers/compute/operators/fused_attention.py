@@ -23,7 +23,7 @@ BLOCK_SIZE = 256
 PROBE_LENGTH = 520
 MIN_PROBE_LENGTH = 64
 LONG_DOCUMENT = 1024
-"""From this length, CANN computes the gradient with other kernels. See docs/decisions/operators.md."""
+"""From this length, CANN computes the gradient with other kernels. See docs/decisions/runtime.md."""
 LONG_PROBE_LENGTH = 1376
 """Its first document, of three quarters, is long."""
 LARGE_CALL_DOCUMENT = 512

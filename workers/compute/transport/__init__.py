@@ -1,1 +1,1 @@
-"""Transfers of tensors between ranks, through the host or HCCL. See docs/decisions/hccl.md."""
+"""Transfers of tensors between ranks, through the host or HCCL. See docs/decisions/communication.md."""

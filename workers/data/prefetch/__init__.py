@@ -1,1 +1,1 @@
-"""Prefetching of micro-batches in a forked process (docs/decisions/samples.md)."""
+"""Prefetching of micro-batches in a forked process (docs/decisions/reproducibility.md)."""

@@ -1,4 +1,4 @@
-/* The arithmetic that all kernels share. docs/decisions/kernels.md defines the order of operations.
+/* The arithmetic that all kernels share. docs/decisions/runtime.md defines the order of operations.
  *
  * Only +, -, *, /, sqrt and fma are used, whose results IEEE 754 defines. The compiler may vectorize any loop, but must
  * neither reorder nor contract operations (-ffp-contract=off). A change to any result needs a new kernel version.

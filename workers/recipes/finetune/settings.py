@@ -38,7 +38,7 @@ MTP_LOSS_WEIGHT = 0.1
 LEARNING_RATE = 2e-5
 LORA_LEARNING_RATE = 1e-3
 LARGE_STEP_RATE_FACTOR = 2
-"""Of the default rate, if `pack_length` enlarges the steps. See docs/decisions/text.md."""
+"""Of the default rate, if `pack_length` enlarges the steps. See docs/decisions/language-models.md."""
 SCRATCH_LEARNING_RATE = 3e-4
 WSD_COOLDOWN = 0.2
 """A longer cooldown no longer lowers the loss (arXiv:2405.18392)."""

@@ -1,7 +1,7 @@
 """Compatibility of exports with vLLM: the config.json that it needs, and warnings about what it would not serve.
 
-The rules follow the source of vLLM 0.36.0 and vllm-ascend 0.35.0rc1; docs/decisions/hub.md names the files. They apply
-at export, so they also cover the jobs of earlier releases.
+The rules follow the source of vLLM 0.36.0 and vllm-ascend 0.35.0rc1; docs/decisions/language-models.md names the files.
+They apply at export, so they also cover the jobs of earlier releases.
 """
 
 from collections.abc import Collection, Iterable, Iterator
