@@ -85,8 +85,8 @@ lock: ## regenerate the lock files from deploy/*.in and deploy/tools/javascript/
 	npm install --prefix deploy/tools/javascript --package-lock-only --omit-lockfile-registry-resolved $(NPM_FLAGS)
 
 docs: $(DOCS_VENV)/.installed ## build the searchable documentation site into site/, and check its links
-	$(DOCS_VENV)/bin/mkdocs build
-	@echo "To browse and search the site, run: $(DOCS_VENV)/bin/mkdocs serve"
+	$(DOCS_VENV)/bin/python -m mkdocs build
+	@echo "To browse and search the site, run: $(DOCS_VENV)/bin/python -m mkdocs serve"
 
 $(DOCS_VENV)/.installed: deploy/docs.txt
 	$(PYTHON) -m venv --clear $(DOCS_VENV)

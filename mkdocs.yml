@@ -9,6 +9,9 @@ extra_css: [style.css]
 plugins:
   - search
 
+hooks:
+  - tests/unit/docs/errors_page.py  # appends the error catalog to reference/errors.md
+
 markdown_extensions:
   - toc: {permalink: true}
 
@@ -21,45 +24,37 @@ validation:
 nav:
   - Introduction: index.md
   - tutorial.md
-  - User guides:
+  - Language models:
       - guides/finetune.md
       - guides/reinforcement-learning.md
       - guides/pretraining.md
-      - guides/generate.md
-      - guides/adapters.md
-      - guides/classifiers.md
       - guides/pretrained.md
-      - guides/programs.md
-      - guides/data.md
+      - guides/export.md
+  - Your code:
       - guides/elastic.md
       - guides/scripts.md
+      - guides/programs.md
+      - guides/data.md
       - guides/environments.md
+  - Jobs:
       - guides/jobs.md
-      - guides/allocations.md
       - guides/continuing.md
+      - guides/allocations.md
+      - guides/parallelism.md
+      - guides/sweeps.md
       - guides/troubleshooting.md
       - guides/diagnosis.md
-      - guides/sweeps.md
-      - guides/export.md
-      - guides/parallelism.md
-      - guides/memory.md
-      - guides/planning.md
-      - guides/client.md
-      - guides/secrets.md
-  - Operator guides:
-      - guides/operations.md
+  - Operators:
       - guides/cluster.md
       - guides/kubernetes.md
-      - guides/postgresql.md
       - guides/storage.md
       - guides/autoscaling.md
       - guides/npus.md
       - guides/acceptance.md
       - guides/users.md
       - guides/scheduling.md
-      - guides/usage.md
       - guides/webhooks.md
-      - guides/cleanup.md
+      - guides/operations.md
   - 中文用户指南:
       - index.zh.md
       - tutorial.zh.md
@@ -81,19 +76,15 @@ nav:
   - Reference:
       - reference/job-spec.md
       - reference/program.md
-      - reference/data-formats.md
-      - reference/token-data.md
-      - reference/scripts.md
-      - reference/execution.md
-      - reference/diagnosis.md
-      - reference/sweeps.md
-      - reference/exports.md
-      - reference/scheduling.md
-      - reference/cluster.md
-      - reference/limits.md
       - reference/cli.md
       - reference/sdk.md
       - reference/rest.md
+      - reference/models.md
+      - reference/defaults.md
+      - reference/data-formats.md
+      - reference/token-data.md
+      - reference/scripts.md
+      - reference/limits.md
       - reference/errors.md
       - reference/glossary.md
       - reference/option-map.md
@@ -104,50 +95,14 @@ nav:
       - performance.md
   - Contributing:
       - architecture.md
-      - contributing/model-family.md
-      - contributing/objective.md
-      - contributing/rest-resource.md
-      - Design decisions:
-          - decisions/numbers.md
-          - decisions/samples.md
-          - decisions/text.md
-          - decisions/pretraining.md
-          - decisions/threads.md
-          - decisions/layouts.md
-          - decisions/blocks.md
-          - decisions/conformance.md
-          - decisions/optimizers.md
-          - decisions/weight-sharding.md
-          - decisions/planner.md
-          - decisions/memory.md
-          - decisions/grids.md
-          - decisions/compression.md
-          - decisions/regroup.md
-          - decisions/releases.md
-          - decisions/checkpoints.md
-          - decisions/deletion.md
-          - decisions/diagnosis.md
-          - decisions/isolation.md
-          - decisions/access.md
-          - decisions/hangs.md
-          - decisions/bad-nodes.md
-          - decisions/scripts.md
-          - decisions/elastic.md
-          - decisions/overlay.md
-          - decisions/hub.md
-          - decisions/experts.md
-          - decisions/rollouts.md
-          - decisions/forks.md
-          - decisions/kernels.md
-          - decisions/native-hooks.md
-          - decisions/convolutions.md
-          - decisions/devices.md
-          - decisions/transfer.md
-          - decisions/operators.md
-          - decisions/hccl.md
-          - decisions/scheduler.md
-          - decisions/autoscaling.md
-          - decisions/object-storage.md
-          - decisions/ownership.md
-          - decisions/dependencies.md
-          - decisions/benchmarks.md
+      - contributing/extending.md
+  - Design notes:
+      - decisions/reproducibility.md
+      - decisions/parallelism.md
+      - decisions/communication.md
+      - decisions/fault-tolerance.md
+      - decisions/scripts.md
+      - decisions/clusters.md
+      - decisions/language-models.md
+      - decisions/runtime.md
+      - decisions/dependencies.md

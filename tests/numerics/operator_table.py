@@ -40,7 +40,7 @@ compared bitwise over {CALLS} calls and across processes; for optimizers, the we
 | `threads: 3` | one core; two cores; a simulated machine with 64 cores |
 | partition | the operator alone, and next to a second instance in one graph, as in `ctx.Sum` |
 | AVX2 | `threads: 1` with oneDNN limited to AVX2: one core; 64 simulated cores |
-| unpinned | control: as AVX2, but without Muster's [thread pinning](../decisions/threads.md) |
+| unpinned | control: as AVX2, but without Muster's [thread pinning](../decisions/reproducibility.md) |
 """
 Found = dict[str, dict[str, str]]
 

@@ -1,22 +1,15 @@
-"""Generator of the error code reference, which shows each message fragment within a complete message."""
+"""MkDocs hook that appends the error catalog to its page, with each message fragment within a complete message."""
 
 import re
+from typing import Any
 
 from workers.common.messages.reason import CATALOGS, MESSAGES, SCRIPT_SUFFIX
 
-ERRORS_HEAD = """# Error codes
+CATALOG_HEAD = """
+## Reading the catalog
 
-Look up the code that a message shows in brackets. To start from a symptom, see
-[Troubleshooting](../guides/troubleshooting.md).
-
-## Reading a message
-
-Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `text_parts` hold the code as `kind` and
-its arguments as `values`, which can contain nested messages. A rejected API request has them in `detail_parts`, and
-for each invalid field in `errors_parts`. The tables are generated from the message catalogs.
-A code that is part of a longer message is shown in **bold** within a typical one. See the
-[glossary](glossary.md) for host, generation, replica and other terms.
-An [elastic script](../guides/elastic.md) gets `CODE_in_script` instead of a `CODE` whose remedy suits only programs.
+The following tables are generated from the message catalogs. A code that is part of a longer message is shown in
+**bold** within a typical one. See the [glossary](glossary.md) for host, generation, replica and other terms.
 
 | Argument | Meaning |
 |---|---|
@@ -37,98 +30,6 @@ An [elastic script](../guides/elastic.md) gets `CODE_in_script` instead of a `CO
 | `{hint}` | A spelling suggestion, or nothing. |
 | `{who}` | The network, loss or cell that has the problem. |
 | `{seen}` | A rank's stack trace or last output. |
-
-## What happens next
-
-| Message | Consequence |
-|---|---|
-| A `NOTE` or `DIVERGENCE` event | Training continues. |
-| A `TROUBLE` event | The job waits or retries. |
-| A `JOIN_FAILED` event | The running ranks continue, and Muster starts another rank after a backoff. |
-| A crash, hang, lost node or storage error | Retried within the [budget](../guides/jobs.md#limiting-retries). |
-| A rank of a starting job is rejected as incompatible | All ranks restart, within the `STARTUP` budget. |
-| An exception within a step | The step is retried. The job fails if the exception repeats. |
-| An invalid program, a non-finite loss, or inconsistent state | The job fails without a retry. |
-| A program that does not support a new layout | The job keeps its previous layout. |
-
-A job's spec is immutable. To change a field that a message names, submit a new job or
-[clone this one](../guides/jobs.md#resuming-training).
-
-## Names in messages
-
-Uppercase names are [job phases](../concepts/jobs.md#job-phases), [failure kinds](../concepts/jobs.md#failure-kinds) or
-event kinds. Lowercase names are activities, states, drill faults or health checks.
-
-| Event kind or generation outcome | Meaning |
-|---|---|
-| `SUBMITTED`, `CANCEL`, `PAUSE`, `RESUME` | A user submitted the job, or asked to cancel, pause or resume it. |
-| `SCALE`, `SAVE`, `PROFILE` | A user requested a rank count, a checkpoint or a profiler trace. |
-| `SCALING`, `LAYOUT` | A scaling policy chose a rank count, or a layout change was requested or decided. |
-| `JOINING`, `JOIN_FAILED` | New ranks are starting for a running job, or could not join it. |
-| `NODE_EXCLUDED` | The job [excludes a bad node](../concepts/fault-tolerance.md#bad-nodes). |
-| `LEAVE` | A rank is marked for eviction, and keeps training until it can leave. |
-| `REGROUP`, `REGROUPED` | The next generation is planned, or has started training. |
-| `RESCALE`, `FINISHED` | A generation ended for a change of ranks or layout, or after the last step. |
-| `RESCALE` as an event | A running or parked job waits for capacity for more ranks. |
-| `PAUSED` | A generation ended because a user paused the job. |
-| `SUSPENDED` | The scheduler [preempted](../guides/scheduling.md#preemption) the whole job. |
-| `TIMEOUT` | The job reached its `max_runtime`. |
-| `WEBHOOK` | A webhook could not be delivered. |
-| `SUPERSEDED` | A newer plan replaced a generation before it trained. |
-| `EVIDENCE` | Diagnostics of a failed or hung rank. |
-| `TROUBLE`, `TROUBLE_OVER` | A stall, or a storage, node or controller problem; the end of one of the first two. |
-| `CHECKPOINT_SKIPPED` | A restore skipped a damaged checkpoint and used an older one. |
-| `CHECKPOINT_KEPT` | Retention kept old checkpoints, because the newer ones or the storage failed a check. |
-| `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
-| `CONTINUATION` | A script has stopped or failed: the step from which it continues, and the steps that are lost. |
-| `CONFORMANCE` | The [comparison with plain MindSpore](../concepts/conformance.md) has begun, ended or been skipped. |
-| `TRANSPORT` | Whether ranks exchange tensors through the host or [with HCCL](../decisions/hccl.md), and why. |
-| `ANOMALY` | A [bad step](../guides/diagnosis.md#handling-bad-steps) was not applied. |
-| `DIVERGENCE` | A repeated step gave another result or read other samples. |
-| `UPGRADED` | The job continues on a newer release, or under its numerics. |
-| `NOTE`, `DRILL`, `TRACKING` | A warning, an injected fault, or a problem with metric export. |
-
-| Activity | The rank is |
-|---|---|
-| `fetch` | Loading a micro-batch. |
-| `compute`, `compile` | Running the forward and backward passes, or compiling them for new shapes. |
-| `send` | Exchanging partial sums or activations, or waiting for a peer to do so or to join the rendezvous. |
-| `gather` | All-gathering the reduced gradients, or waiting for its peers' checkpoint shards. |
-| `apply` | Running the optimizer step. |
-| `evaluate`, `save`, `idle` | Evaluating, writing a checkpoint, or between steps. |
-| `script` | Running a plain script's setup, its custom loop, or dataset sink mode. |
-
-| Rank state | The rank is |
-|---|---|
-| `installing`, `starting`, `importing` | Installing requirements and data, starting, or importing libraries. |
-| `building`, `compiling` | Running `build`, or compiling and running the startup probe. |
-| `ready`, `forming` | Waiting for the rendezvous, or taking part in it. |
-| `training`, `evaluating`, `saving` | Running steps, an evaluation or a checkpoint save. |
-| `parked` | Waiting for the next generation, with its state in memory. |
-| `finished`, `stopped`, `failed` | Done with all steps, stopped on request, or stopped by an error. |
-| `ending`, `ended`, `dead` | Being terminated, terminated, or lost with its host. |
-
-| [Drill fault](../guides/jobs.md#injecting-faults) | What `muster drill` does |
-|---|---|
-| `kill` | Crashes a rank with SIGKILL. |
-| `stop` | Freezes a rank with SIGSTOP, to simulate a hang. |
-| `drain` | Sends a rank SIGTERM, to simulate a preemption notice. The rank is evicted between steps. |
-| `node` | Kills a node's raylet, to simulate a node failure. |
-| `corrupt` | Makes a rank fail its next audit. |
-| `partition` | Cuts a node off from the other nodes for 15 s (a network partition). |
-| `controller` | Kills the controller. Training continues while another one takes over. |
-
-| Node state | The node accepts no new ranks, because |
-|---|---|
-| `cordoned` | An operator closed it. Its ranks keep running. |
-| `draining` | An operator drained it, or it received a preemption notice. Its ranks are evicted. |
-| `quarantined` | Muster closed it for an hour as [faulty or slow](../guides/operations.md#maintaining-nodes). |
-
-| Node health check | What is timed before a rank starts |
-|---|---|
-| `compute`, `memory` | A matmul, and a memory copy. |
-| `disk` | A write to the node's local disk. |
-| `storage` | A read from the shared storage. |
 """
 ERROR_SECTIONS = {
     "failures.json": "Rank, node, device and service failures",
@@ -328,9 +229,14 @@ CONTEXTS = {
 """The same for codes whose context is an event kind, a column or surrounding code rather than a template."""
 
 
-def errors_page() -> str:
+def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
+    """Return the text that MkDocs renders for a page."""
+    return markdown + render_catalog() if page.file.src_uri == "reference/errors.md" else markdown
+
+
+def render_catalog() -> str:
     """Render one table per message catalog, with errors first."""
-    page = ERRORS_HEAD
+    page = CATALOG_HEAD
     for name in sorted(CATALOGS, key=list(ERROR_SECTIONS).index):
         codes = sorted(code for code in CATALOGS[name] if not code.startswith("name_"))
         rows = "".join(f'| <a id="{code}"></a>`{code}` | {render_in_context(code)} |\n' for code in codes)

@@ -12,7 +12,6 @@ from api.cli.overview import HIDDEN_FLAGS
 from service.control.health.retries import MEMORY_BACKOFF
 from service.settings import ROOT
 from tests.unit.api.public_names import list_hidden_aliases
-from tests.unit.docs.errors_page import errors_page
 from tests.unit.docs.sdk_page import sdk_page
 from workers.common.spec.model import BUDGETS, Backoff, JobSpec
 
@@ -42,7 +41,7 @@ Aliases are accepted as input. Stored specs and responses use the field names.
 CLI_HEAD = """# CLI
 
 Commands use the installation in `MUSTER_HOME` (default: `~/.muster`). For a remote one, run `muster login`, or set
-`MUSTER_URL` and `MUSTER_TOKEN`. The [light client](../guides/client.md) has every command that only needs a service.
+`MUSTER_URL` and `MUSTER_TOKEN`. The [light client](../guides/jobs.md) has every command that only needs a service.
 `muster help` lists all commands, and this page is generated from their help. Earlier names of commands and options
 [still work](#earlier-names). Set `MUSTER_DEBUG=1` to see the traceback of an unexpected error.
 
@@ -228,7 +227,6 @@ PAGES = {
     "cli.md": cli_page,
     "rest.md": rest_page,
     "sdk.md": sdk_page,
-    "errors.md": errors_page,
 }
 
 

@@ -23,7 +23,7 @@ with Client.of_home(Path.home() / ".muster") as client:  # or Client(url, token)
     print(job["phase"], job["result"])
 ```
 
-Run this in the root of a checkout, or install Muster or its [light client](../guides/client.md). Methods take full job
+Run this in the root of a checkout, or install Muster or its [light client](../guides/jobs.md). Methods take full job
 IDs and return plain dicts. For `ctx`, see the [program API](program.md). A `Timestamp` is an ISO 8601 string in UTC.
 This page is generated from the SDK's source.
 """

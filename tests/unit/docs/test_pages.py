@@ -3,6 +3,7 @@
 import re
 import tomllib
 from dataclasses import fields
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +11,7 @@ from api import VERSION
 from service.control.state.job import Phase
 from service.settings import ROOT
 from tests.unit.api.public_names import list_hidden_aliases
-from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
+from tests.unit.docs.errors_page import on_page_markdown, render_in_context
 from tests.unit.docs.pages import PAGES
 from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.release import RELEASE
@@ -33,6 +34,27 @@ def test_a_generated_page_is_up_to_date(name):
     assert (DOCS / "reference" / name).read_text("utf-8").splitlines() == PAGES[name]().splitlines()
 
 
+def test_the_site_lists_every_code_and_the_manual_links_only_to_those():
+    page = SimpleNamespace(file=SimpleNamespace(src_uri="reference/errors.md"))
+    listed = set(re.findall(r'<a id="(\w+)">', on_page_markdown("", page)))
+    assert listed == {code for code in MESSAGES if not code.startswith("name_")}
+    assert {code for _, code in find_in_manual(r"errors\.md#(\w+)\)")} - listed == set()
+
+
+def test_the_handwritten_manual_stays_within_its_size():
+    """To add text, first remove what another page, the help or a message already says."""
+    generated = {DOCS / "reference" / name for name in (*PAGES, "mindspore.md", "operators.md")}
+    pages = [page for page in DOCS.rglob("*.md") if page not in generated and not page.name.endswith(".zh.md")]
+    assert len(pages) <= 60
+    assert sum(len(page.read_text("utf-8").split()) for page in pages) <= 75_000
+
+
+def test_the_pages_that_released_messages_name_exist():
+    guides = [f"guides/{name}.md" for name in ("autoscaling", "continuing", "export", "programs")]
+    pages = [*guides, "reference/job-spec.md", "reference/upgrade-notes.md"]
+    assert [page for page in pages if not (DOCS / page).exists()] == []
+
+
 def test_a_fragment_is_shown_within_its_enclosing_messages():
     cause = Reason.of("heard_optimizer_untraceable", what=f"**{Reason.of('heard_optimizer_loop')}**")
     message = Reason.of("heard_optimizer_layout", fields="{fields}", why=cause)
@@ -40,7 +62,7 @@ def test_a_fragment_is_shown_within_its_enclosing_messages():
 
 
 def test_every_name_in_messages_is_defined_in_a_table():
-    tables = ERRORS_HEAD + (DOCS / "concepts" / "jobs.md").read_text("utf-8")
+    tables = "".join((DOCS / page).read_text("utf-8") for page in ("reference/errors.md", "concepts/jobs.md"))
     defined = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]*", tables, re.MULTILINE)))
     assert {english for code, (english, _) in MESSAGES.items() if code.startswith("name_")} <= set(defined)
 
