@@ -15,7 +15,7 @@ README_CLAIMS = {
         "numerics/test_kernel_recipe.py::test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_hash",
         "numerics/test_choices.py::test_no_choice_changes_a_gradient_or_a_moment",
     ],
-    "Fine-tune Llama, Qwen2 to Qwen3.5, Mistral, Gemma 3, DeepSeek-V3, GLM-4 or TeleChat3 in one command.": [
+    "Fine-tune Llama, Qwen2 to Qwen3.5, Mistral, Gemma 3, DeepSeek-V3, Kimi-K2, GLM-4 or TeleChat3 in one command.": [
         "e2e/test_finetune.py::test_two_commands_give_a_fine_tuned_model",
         "e2e/test_flaky_rewards.py",
     ],
