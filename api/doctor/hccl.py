@@ -1,4 +1,4 @@
-"""The acceptance checks of HCCL: its start, stream waits, and the five conditions of docs/decisions/communication.md.
+"""The acceptance checks of HCCL: its start, stream waits, and the conditions in docs/decisions/communication.md.
 
 They share one job, whose weights after all of them are compared with the host path's. A failed check ends that job,
 and the next one starts another.

@@ -1,4 +1,9 @@
-"""The rules of the HCCL checks. Each returns what the ranks' reports show, or raises CheckFailed or CheckSkipped."""
+"""The rules of the HCCL checks. Each returns what the ranks' reports show, or raises CheckFailed or CheckSkipped.
+
+A group that HCCL refuses limits the pass instead of failing it. HCCL's rules for a server depend on its model, its
+links and the devices that a job gets, so the doctor tries groups instead of predicting them. It times an all-to-all for
+the planner, because a ring cannot show whether links work at once.
+"""
 
 import math
 import re

@@ -1,6 +1,8 @@
 """The choice of the checkpoints that a pretraining job keeps for branches, and notes on their number and size.
 
 The steps depend only on the schedule, so a branch or a clone can tell the default from a user's list.
+
+They are a list of steps, because an interval that divides the start of a long cooldown is short, and keeps hundreds.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,8 @@
-"""The search for the checkpoint that a new job starts from, while its client waits."""
+"""The search for the checkpoint that a new job starts from, while its client waits.
+
+A submission with `start_from` reads up to 64 MiB. Of a larger checkpoint it checks the sizes, and the new job's ranks
+verify the rest.
+"""
 
 from collections.abc import Iterable
 

@@ -1,4 +1,7 @@
-"""Read-only queries for Ray nodes and host actors. All of them may block while the head node is down."""
+"""Read-only queries for Ray nodes and host actors. All of them may block while the head node is down.
+
+`ray.nodes()` omits the resources of dead nodes, which autoscaling needs, so they are read from the head's node records.
+"""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,6 +1,9 @@
 """The reconcile loop: observe, decide, commit and apply effects for each job that is due.
 
 Effects are derived only from committed rows and are idempotent, so a crash at any point merely repeats work.
+
+A large job's updates are combined, so that it does not block the loop: the first one starts a pass at once, and the
+next ones wait for a time that grows with the job's hosts.
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -1,6 +1,13 @@
 """The comparison of a job's rows with its lineage before each start, so that missing files never restart its training.
 
 The ranks fall back from a checkpoint that they find damaged. A missing one may still arrive, so the job waits for it.
+
+A job needs its latest checkpoint and those that it pins. Older ones do not affect the result, so their loss holds up no
+job. A file that is too short counts as damaged, unless the job is already waiting for a copy or has no other
+checkpoint.
+
+A plain script waits for the base index of its workspace. Otherwise it would start from an empty base, and its next
+start would delete the files that have returned.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

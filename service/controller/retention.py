@@ -2,6 +2,9 @@
 
 An old checkpoint is deleted only after a verified one supersedes it, and the metrics that the old one embeds have been
 written to the database. Damaged checkpoints do not count toward `keep`. `select_kept` lists those that stay as well.
+
+A checkpoint that fails a verification is marked in its row. The mark only makes retention keep more, so a single failed
+read is enough. A restart still tries the checkpoint, and any successful read ends the mark.
 """
 
 from concurrent.futures import Executor, Future

@@ -1,4 +1,7 @@
-"""Archiving of long fingerprints: they move from the metrics database to their job's storage, in blocks of steps."""
+"""Archiving of long fingerprints: they move from the metrics database to their job's storage, in blocks of steps.
+
+They pass through the database first, so that the controller acknowledges records without waiting for an object store.
+"""
 
 from service.backend import Backend
 from workers.common.storage.fingerprints import put_details

@@ -2,6 +2,9 @@
 
 Checkpoints go directly to the shared storage. A copy that SIGKILL has left behind is brought up to date from there,
 like a restored backup.
+
+A suspended predecessor may wake up later. Unless it has ended in order, the next allocation therefore skips 1,000
+generation numbers, so that its first seal fences every generation that the predecessor may still plan.
 """
 
 import os

@@ -2,6 +2,10 @@
 
 Uses datasheet peak rates, with factors fitted to public single-node measurements (benchmarks/studies/planner).
 Devices communicate over their direct links, or through the host (host_path.py).
+
+The fit assumes that its data uses full recomputation, that kernel launches cost at least 3.5 ms per layer, and that a
+parameter takes 18 bytes, as with fp32 gradients. The last is conservative: it rejects three of vTrain's 109 multi-node
+layouts that did run.
 """
 
 from dataclasses import dataclass

@@ -4,6 +4,10 @@ Housekeeping marks an input that no job references. After a grace period, it exc
 one transaction, and then deletes the input without holding a lock. Uploads and submissions clear the mark and check for
 a lease before they look at the input. They therefore keep it for another grace period, find it missing, or are refused
 until no delete request can be in flight.
+
+An input's key is its checksum, so a late deletion could hit a new upload. A store that executes a deletion after the
+lease's 30 minutes, or after confirming its retry, is not covered. With SQLite, a lock in place of the lease would block
+the controller.
 """
 
 from collections.abc import Callable, Collection, Iterable

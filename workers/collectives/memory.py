@@ -3,6 +3,16 @@
 Segments come from memfd_create, so they have no file name and cannot leak after a crash. Only the owner writes. A peer
 maps a segment read-only through /proc/PID/fd and verifies it with a nonce from the authenticated handshake. A loan is a
 handle to a buffer within a segment, valid for one generation. A segment is freed with its last array.
+
+Buffers are reused across generations, so a slow reader could get another step's values. The owner therefore stores its
+generation in the buffer, and a reader checks it *after* reading; a mismatch discards the step. ARM reorders memory
+accesses, so a lock release and acquire serves as a barrier around the generation number. Emulation cannot test this.
+Within a generation, the owner overwrites a buffer only after each reader's next message, so no acknowledgment is
+needed.
+
+The memfd's seals forbid shrinking and other writable mappings. Before Linux 5.1 there is no write seal, and only
+same-user access protects the buffer. Ranks fall back to TCP without memfd or a shared /proc, and for buffers under 32
+KB, where a page fault costs as much as the copy.
 """
 
 import ctypes

@@ -2,6 +2,9 @@
 
 A transfer that waits for a slow or compiling peer looks the same as one that will never end. It has stalled only if no
 member is working, which the members tell each other in a heartbeat.
+
+If all members wait for `limits.step`, plus 10 s per GB in flight, the generation ends and the job uses the host.
+Heartbeats are merged in each round instead of gathered, so their size does not grow with the ranks.
 """
 
 from collections.abc import Iterable, Sequence

@@ -4,6 +4,8 @@ Each use of a tied weight has its own gradient slot. A running sum visits the us
 returns the total to the others, so the result does not depend on where the uses are, or on the transport. Between
 hosts, transfers follow the ring of pipeline ranks, because large generations connect only adjacent stages. The first
 and last stages are adjacent.
+
+Adding the uses after the all-reduce takes one exchange per step, instead of one per micro-batch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,6 +3,15 @@
 The flat buffer is split into one slice per rank. Each rank receives all partial sums for its slice, adds them in the
 fixed tree order of workers/numerics/reduction.py, and sends the result to its peers. All operations are element-wise,
 so the result does not depend on the slice boundaries.
+
+A ring all-reduce, or MindSpore's, adds each rank's total in an order that follows the ranks, so its rounding changes
+with their number. Here a rank sends one partial sum for each of its subtrees, and only the slice's owner adds. With one
+subtree per rank, the traffic is that of a ring. `TreeReduce` runs the flat all-reduce, both levels of the hierarchical
+one (grid_reduce.py), and that with a degraded replica (mixed_reduce.py).
+
+Hosts do not sum over the devices' `Communicator`. It delivers into the receiver's memory, which takes two copies and an
+acknowledgment, whereas a host adds directly from its peer's memory. With two ranks on one node, a prototype took about
+twice the CPU time for large sums.
 """
 
 import math

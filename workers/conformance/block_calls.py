@@ -66,7 +66,7 @@ class CallRecorder:
         self.file = WeightsFile()
 
     def observe_call(self, call: ObservedCall, compute: Callable[[], Outputs]) -> Outputs:
-        """See CallObserver."""
+        """Compute a block's call, and record it if it is a chosen block or a partition of the output head."""
         if len(call.position) > 1:
             is_head = all(isinstance(part, LogitsPartition) for part in call.block.cells[0].parts.values())
             return self._record_head(call, compute) if is_head and call.position[0] in self._heads else compute()

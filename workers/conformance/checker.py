@@ -127,7 +127,7 @@ class Checker:
             yield
 
     def note_records(self, index: int, records: StepRecords) -> None:
-        """See Recorder.note_records."""
+        """Pass the records of all ranks' micro-batches to the recorder, if this step is recorded."""
         if self._recorder is not None:
             self._recorder.note_records(index, records)
 

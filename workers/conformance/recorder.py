@@ -1,4 +1,9 @@
-"""Recording of a rank's real training passes, by an executor that wraps the rank's own. It changes no result."""
+"""Recording of a rank's real training passes, by an executor that wraps the rank's own. It changes no result.
+
+With ZeRO-1, NPUs send a recording rank all gradients, so that the reference computes the global norm itself. Members
+agree on that when a generation begins, and only while the layout has no verdict and the gradients are within the 256
+MiB that a rank records.
+"""
 
 import math
 import time
@@ -161,7 +166,7 @@ class Recorder(ExecutorWrapper):
 
     @property
     def needs_all_gradients(self) -> bool:
-        """See Checker.needs_all_gradients."""
+        """Whether the recorded updates should include the gradients that other ranks apply."""
         return self._updates.fits_all_gradients and not self._refusal
 
     def finish(self) -> RankRecording:
@@ -202,7 +207,7 @@ class Recorder(ExecutorWrapper):
             yield
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Run the forward pass, and record it if it is one of the step's first micro-batches."""
         number = batch.key[-1]
         if self._is_graph and batch.arrays and not self._steps:  # only a trace has the shapes earlier
             self._skip_reason = refuse_large_graph(self._inventory.matrix_elements, batch.arrays) or self._skip_reason
@@ -216,7 +221,7 @@ class Recorder(ExecutorWrapper):
         return boundary
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run the backward pass, and record its gradients if its forward pass was recorded."""
         observer = self._observers.get(batch.key[-1])
         if observer is None:
             return self._executor.backward(batch, run, received)
@@ -412,7 +417,7 @@ def _sample_elements(value: Value) -> Array:
 
 
 def _read_loss_form(model: Model, *, is_training: bool) -> bool | None:
-    """See RankRecording.reads_weight."""
+    """Return whether the job reads a pair of scalars as (sum, weight), or None if the loss has returned no pair."""
     reader = model.network.loss_readers[is_training]
     return reader.reads_weight if reader.has_read_weight else None
 
@@ -465,7 +470,7 @@ class PassRecorder:
         self._seeded: tuple[tuple[int, ...], int] | None = None
 
     def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
-        """See PassObserver.note_reseed."""
+        """Begin a new stretch of random numbers, with the keys and the seed that it is about to get."""
         self._close_segment()
         self._seeded = tuple(position), seed
         self.note_keys(position, keys)
@@ -477,7 +482,7 @@ class PassRecorder:
             self._keyed[cell] = tuple(position), key & MASK
 
     def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
-        """See PassObserver.note_outputs."""
+        """Record a sketch of the call's first floating-point output."""
         first = next((item for item in outputs if is_floating(item.dtype)), None)
         if first is not None and self._has_outputs:
             self.record.outputs.append(OutputSketch(index, block, sketch(to_host(first)).tobytes()))

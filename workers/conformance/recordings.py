@@ -2,6 +2,9 @@
 
 Parameters and cells are identified by their index right after `build`, because executors rename and replace them.
 Tensors are recorded as count sketches. These are linear, so the parts of a tied or sliced weight can be added.
+
+In place of a sketch, a sample of the values would miss the few nonzero rows of an embedding's gradient, and a norm is
+not linear.
 """
 
 from collections import defaultdict
@@ -250,7 +253,7 @@ class EvaluationRecord(msgspec.Struct, frozen=True):
     """A digest of the columns, by batch number."""
     metrics: dict[str, float]
     reads_weight: bool | None = None
-    """See RankRecording.reads_weight."""
+    """If the evaluation's loss returns a pair of scalars, whether the job reads it as (sum, weight)."""
 
 
 class WorkerBatch(msgspec.Struct, frozen=True):

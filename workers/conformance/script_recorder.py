@@ -103,7 +103,7 @@ class ScriptRecorder(ExecutorWrapper):
         self._engine.observe_update = self._recording_update
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Run a worker's forward pass, and record its batch."""
         if not self._batches:
             refusal = refuse_large_script(self._inventory.matrix_elements, batch.arrays, self._work.shards)
             self._skip_reason = self._skip_reason or refusal
@@ -115,7 +115,7 @@ class ScriptRecorder(ExecutorWrapper):
         return boundary
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run a worker's backward pass, and complete the record of its random numbers."""
         observer = self._observers[batch.key[-1]]
         if self._work.execution == "graph":  # the backward graph includes the forward pass, and gets all keys at once
             cells = self.model.network.generators

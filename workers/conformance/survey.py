@@ -2,6 +2,8 @@
 
 The ranks store only digests of their micro-batches. These show that the survey reads what the ranks trained on.
 Generated samples are the exception: the ranks store their columns.
+
+If the ranks compared the data themselves, they would have to read whole epochs while training waits, and store samples.
 """
 
 import time

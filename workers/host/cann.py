@@ -1,6 +1,9 @@
 """CANN's operator compiler, as a host sees it: the node's kernel cache, and signs that a rank is compiling.
 
 The compiler runs on an operator's first call with a new shape, in any activity, and MindSpore does not report it.
+
+The cache is shared, so another rank's compilation can delay the detection of an infinite loop, but not of an idle rank
+for which peers wait.
 """
 
 import contextlib

@@ -1,6 +1,15 @@
 """Hang monitoring: samples a rank's process state, CPU time and activity, and captures its stack.
 
 It needs no cooperation from the rank. The decision rules are in hang_rules.py.
+
+A sleep is recognized by its system call, whose number is in `/proc/PID/syscall`. Without ptrace permission, a sleep
+looks like any blocking call. Only the training thread counts, because a timer thread also sleeps during a deadlock.
+Wrapping `time.sleep` would miss earlier imports of it, and sleeps in C.
+
+A busy wait is recognized by its thread and its stack. In PyNative mode, a collective blocks a background thread, and
+the training thread spins in a later call such as `Tensor.asnumpy`. An evaluation has the same stack, but its operators
+use CPU time in other threads. So a rank waits if only its training thread runs, and py-spy finds the same MindSpore
+call every 30 s. In graph mode, a waiting rank is idle.
 """
 
 import contextlib

@@ -1,6 +1,28 @@
 """Hang detection rules: pure decisions from a rank's process samples, reported activity and startup progress.
 
 A rank that is waiting for its peers is not at fault. Its wait is evidence against those peers.
+
+The early timeout is much shorter than the regular one, so each of its conditions excludes a healthy cause of a pause:
+
+- The rank's progress counter has not changed. Every fetch, pass and model-parallel wait increments it, so a slow rank
+  or a long sequence does not count as hung.
+- Its processes' I/O and the change of their resident memory total less than 1 MiB. This excludes a download, an index
+  that is being built, and a compilation in the user's code.
+- While loading data, the training thread has not woken from a wait, and is not asleep. This excludes polling and
+  retries. Passes are exempt, because a rank polls a hung device too.
+- The rank is loading data, computing or updating, and has measured this generation's steps. This excludes compilation,
+  evaluation, checkpoints and warm-up.
+- No thread waits for a core or, while loading data, for a disk. This excludes a busy node and a slow file system.
+- The pause is four times the longest one that the rank has recovered from in this activity.
+- The controller also requires that the stalled ranks are on one node, since a data server may stall several, and that
+  the job has a `HANG` retry left, since a pause may recur in each epoch.
+
+For the early timeout, CPU time is no sign of progress, because an infinite loop uses it too. Page faults are none
+either, because NUMA balancing causes them in any running process. Scripts have no early timeout, because their steps
+may include evaluations and saves, and their waiting ranks look like the hung one.
+
+A wait for the rank's own device counts as computation, even during a collective or between steps. Otherwise a rank with
+a hung device would seem to wait for its peers, and no rank would be blamed. Each wait has its own timeout.
 """
 
 import re

@@ -3,6 +3,16 @@
 Everything that touches a job's files or processes runs as its team (team_host.py). This half checks the
 node, serves the storage, enforces the limits, and validates what the team reports. It never waits for the team on
 behalf of the controller, opens none of its files, and uses no process id that it names.
+
+Privileged code, here and in the service, takes only these inputs from a job:
+
+- Reports and records are typed, range-checked and encoded again (wire/untrusted.py). An invalid one fails the job.
+- Storage calls are limited to the job's keys, and objects that the service parses to 128 MiB (gateway.py).
+- Manifests and end records are validated when written, and may name only the job's files (storage/schemas.py).
+- The file names and keys in workspace indexes and model metadata are checked at export.
+- The API parses bundles within limits, and runs none of their code.
+
+It loads none of a job's pickles, and only measures and deletes scratch files, without following links.
 """
 
 import os

@@ -1,8 +1,15 @@
 """Classification of an NPU's health by its fault codes, which `npu-smi info -t health` prints.
 
 A status is only the highest severity of a chip's faults: a hot chip has an Alarm, and one that may compute wrong
-results a Warning. The lists classify events of the 910B's and the 950's drivers by MindCluster's default handling (see
-docs/decisions/runtime.md). Any other code is a failure if the status is Alarm or Critical.
+results a Warning. The lists classify events of the 910B's and the 950's drivers by MindCluster's default handling. Any
+other code is a failure if the status is Alarm or Critical.
+
+The sources are the driver's dms_events_conf.lst, and faultCode.json and faultCustomization.json of
+github.com/Ascend/mind-cluster at commit 22bb3d98. Each query is a process, so chips whose status is OK are not queried.
+This misses 80F78009 and 81B38009, which a driver reports without a severity although MindCluster resets the chip.
+
+A fault after which MindCluster only repeats the work evicts no rank, and a minor one does not stop placement. A rank
+that the fault has hit fails by itself.
 """
 
 import re

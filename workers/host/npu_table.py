@@ -3,6 +3,11 @@
 CANN numbers the chips that the driver has, in the order of their physical ids. The tool omits a chip that it cannot
 identify, so the position of a row is not always that number. Of a chip that is booting or not alive, it omits only the
 first row.
+
+The format follows the driver's npu_info_print.c and npu_card_info.c at commit ef377e9, and published output of the
+910A, 910ProB, 910B3, 310, 310B4, 310P3, 950PR and A3. The last memory column is the HBM if there is any, and UNKNOWN
+means a failed query. A 910B server's card number, and an A3's `Phy-ID`, are taken for the minor number of the device
+file, which is not confirmed for all servers.
 """
 
 import os

@@ -2,6 +2,12 @@
 
 The tools run as subprocesses with a timeout, because a faulty device can block a driver call forever. The parsers are
 tested with recorded output, not on hardware.
+
+A busy NPU is recognized by `npu-smi`'s processes and allocated HBM. The driver keeps only `/dev/davinci_manager` open.
+An unprivileged container sees only its own processes, and a privileged one the host's process ids.
+
+An uncorrected ECC error evicts no rank from a GPU with error containment, but stops placement until a reset. Other
+processes keep their accuracy, but the counter does not show whether the error was contained.
 """
 
 import os

@@ -1,4 +1,9 @@
-"""The record of the ranks that run on a node, from which their access to device files derives."""
+"""The record of the ranks that run on a node, from which their access to device files derives.
+
+Devices get ACLs, so that teams can share one and the machine's other users keep their access. Control devices get ACLs
+too, instead of teams joining the group that owns them. On Ascend nodes that group usually has id 1000, which can also
+read a Helm pod's tokens.
+"""
 
 import errno
 import os

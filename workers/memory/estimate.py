@@ -1,6 +1,11 @@
 """Estimate of a rank's peak RSS or device memory in blocks and eager mode, from the startup trace and its blocks.
 
 See docs/decisions/parallelism.md for the components of the estimate.
+
+On an accelerator, the model is of device memory, as MindSpore's allocator counts it. The partial gradient sums count
+during the passes, and the uploaded gradients during the update. The buffers of all-reduces and checkpoints are on the
+host. The driver's own memory and the allocator's cache are omitted. A temporary is freed once both Python and the
+launching thread have passed it, so a block's peak varies with their timing.
 """
 
 import math

@@ -2,6 +2,13 @@
 
 All are pure functions of reduced values, so every rank decides alike. Harder data and damaged weights both raise the
 loss for good. A control batch tells them apart: it is an earlier step's batch, recomputed with the current weights.
+
+Spikes are measured against the window's maximum, because near convergence, losses often exceed a multiple of the
+median. The default `loss_factor` is only 2, because even random tokens give a language model a loss of about 10, which
+is less than three times a fine-tune's first losses.
+
+A new phase of a mixture announces a change of the loss. The start of a branch does not, because a branch must decide as
+its spec does from step 0.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 Each chunk's XXH3 hash is seeded with its position and its tensor's name. Hashes are then added, so a total does not
 depend on which rank holds which chunk, but changes if two tensors or two elements are swapped.
+
+Gradients are hashed in chunks while they are in the cache, and each rank hashes only its slice of the all-reduce. A
+separate pass is bound by memory bandwidth, and CRC or a plain sum is no faster.
 """
 
 import math

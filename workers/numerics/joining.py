@@ -4,6 +4,14 @@ Each pass reads all weights once, which takes as long as computing dozens of tok
 independently of the others, and add the gradients of the joined micro-batches in the order of reduction.py. A rank can
 therefore join any subtree of the summation tree, and other ranks need not know. Even a pass of one micro-batch skips
 the tokens that no label depends on, and computes a beginning that its samples share only once.
+
+Model parallelism rules out joint passes, because other ranks would have to make the same ones. So do compression and a
+fixed loss scale, which apply to each micro-batch, and accumulation groups, which are not added along the tree. The
+recipe allows them only if each gradient comes from one operator and there is no dropout.
+
+A weight's gradient is summed over the rows of a separate pass. Padding to the pass's length moves the rows of a
+micro-batch's later samples, and with them the ends of the chains. A sum of several chains therefore omits that padding.
+Head norms need this, because they have a row for each token and head.
 """
 
 from collections.abc import Callable, Iterator, Sequence

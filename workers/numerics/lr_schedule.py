@@ -1,4 +1,8 @@
-"""Learning rate schedules with linear warmup, as in transformers' `get_scheduler`, and the check of what remains."""
+"""Learning rate schedules with linear warmup, as in transformers' `get_scheduler`, and the check of what remains.
+
+Ranks check the remaining rates after they load the state, because every way to start or continue a job passes there.
+Schedule cells are not called, because they may have side effects.
+"""
 
 import math
 from collections.abc import Callable, Mapping

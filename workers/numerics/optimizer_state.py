@@ -1,6 +1,9 @@
 """Mapping of the optimizer state in checkpoints of earlier releases to the current optimizer's tensors.
 
 Those releases built each optimizer from one rank's parameters only, so the stored names can differ.
+
+If the stored parameter groups are numbered differently, the program's learning rates apply. Factored moments of slices,
+and slice state that is named by position, cannot be converted; the restore fails and names the tensors.
 """
 
 import re

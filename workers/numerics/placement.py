@@ -1,4 +1,8 @@
-"""Assignment of a network's blocks and parameters to pipeline stages and ranks, in blocks and eager mode."""
+"""Assignment of a network's blocks and parameters to pipeline stages and ranks, in blocks and eager mode.
+
+Calls are sorted topologically before they are partitioned, so that a stage can hold the first layers for both calls of
+an encoder. Replicating the encoder would save no memory, and would send its gradients with every micro-batch.
+"""
 
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence

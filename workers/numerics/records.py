@@ -86,7 +86,7 @@ class StepRecords:
 
     @property
     def non_finite_columns(self) -> frozenset[int]:
-        """See MicroBatchRecord.non_finite_columns."""
+        """The columns in which any micro-batch has non-finite values. They are listed only under a loss scale."""
         return frozenset(column for form in self._forms for column in form.non_finite_columns)
 
     def find_non_finite(self, masked: set[int]) -> int:

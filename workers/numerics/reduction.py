@@ -6,6 +6,15 @@ gives the same result for any number of ranks.
 
 With accumulation groups, each subtree of `group_size` micro-batches is added sequentially instead, in one buffer. The
 size is a power of two and ranks hold whole groups, so the tree above the groups, and thus the all-reduce, is the same.
+
+For example, seven micro-batches are added as ((0 + 1) + (2 + 3)) + ((4 + 5) + 6). Of two ranks with the ranges [0, 3)
+and [3, 7), the first sends the partial sums 0 + 1 and 2, and the second sends 3 and (4 + 5) + 6. The first must not add
+2 to 0 + 1 beforehand: floating-point addition is not associative, and one rank alone would never compute that sum.
+`cover` finds a rank's subtrees, and `combine` adds those of all ranks.
+
+Every place that adds gradients must follow this tree: a rank's accumulation (compute/engine/accumulation.py), the
+all-reduce on hosts (collectives/tree.py) and on devices (compute/transport), and `ctx.Sum`. Changing the tree would
+change every job's hash.
 """
 
 import operator

@@ -1,6 +1,8 @@
 """Detection of rewards that fail, are missing or never differ.
 
 The decisions are pure functions of a step's scores and of a checkpointed history, so failures and rescales change none.
+
+A job without any advantage fails. Its gradients are zero, so it would otherwise succeed without learning.
 """
 
 import math

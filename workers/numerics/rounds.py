@@ -7,6 +7,9 @@ each round, a rank reduces at most one span, so all links are busy also if each 
 A rank's host time grows with its peers, so a group that spans nodes has two levels, as in grid.py. A block has the
 ranks of one node. It reduce-scatters, the ranks with the same spans in all blocks (a lane) all-reduce them, and the
 block all-gathers. A block adds only whole subtrees, so the order of the additions stays that of reduction.py.
+
+A group keeps one level if two would need more transfers, as with blocks of eight and four ranks, or with one rank of
+the group on each node. So does a group of chips without a mesh, on which HCCL may refuse a block's communicator.
 """
 
 import math

@@ -1,6 +1,9 @@
 """Deterministic sampler: maps (epoch, step, micro-batch) to sample ids, independently of the number of ranks.
 
 This module also splits the micro-batches among ranks, evenly or by speed.
+
+The last step of an epoch is not padded, because padding would distort BatchNorm statistics. At most one micro-batch is
+partial, which costs one more compilation. Empty micro-batches are omitted from the tree.
 """
 
 import math

@@ -3,6 +3,12 @@
 Each gradient's squared norm is sent by one of the ranks that hold it, so the traffic does not depend on the number of
 ranks. Only sums of digests are needed, so a block's gradients with the same holders send one. The other holders send a
 checksum, which shows whether their copies are equal.
+
+Only after a mismatch do ranks exchange the entries of each distinct copy, so that a wrong copy still changes its
+block's fingerprint.
+
+Exchanging the statistics only within a replica would need connections that the grid lacks, and a second exchange to
+compare the replicas.
 """
 
 import math

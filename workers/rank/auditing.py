@@ -2,6 +2,16 @@
 
 After a mismatch, all replicas repeat the disputed work and vote. Every rank then fails, because the error may have
 entered the all-reduce of earlier steps. See docs/decisions/fault-tolerance.md.
+
+An audit hashes each micro-batch before accumulation. A sum can round a flipped low bit away, and a faulty rank would
+pass.
+
+An audit votes on the samples separately. All ranks of a replica on one node load the same wrong samples, whereas a
+hardware fault is attributed to one rank. A quarantine needs a recurring error. Two of three results of a
+nondeterministic program can agree by chance.
+
+A failed audit discards the conformance recordings and verdicts. The faulty device may have recorded the one or computed
+the other, and a mismatch would blame the program.
 """
 
 import math

@@ -1,4 +1,7 @@
-"""The hook for `on_anomaly`: checks each reduced step, explains a bad one, and schedules the restore points."""
+"""The hook for `on_anomaly`: checks each reduced step, explains a bad one, and schedules the restore points.
+
+A rollback reads from the storage, since a rank that joined later or changed its layout has no matching copy.
+"""
 
 from workers.common.errors import BadStep
 from workers.rank.auditing import Auditor

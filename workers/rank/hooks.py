@@ -68,11 +68,11 @@ class ConformanceRecorder(Hook):
     """Records the first steps in each layout for the conformance check."""
 
     def observe_passes(self) -> AbstractContextManager[object]:
-        """See Hook.observe_passes."""
+        """Return a context that records this step's passes, if the check needs them."""
         return self._rank_state.conformance.recording(self._rank_state.state.step)
 
     def after_reduce(self, step: ReducedStep) -> None:
-        """See Hook.after_reduce."""
+        """Give the check the records of all ranks' micro-batches."""
         self._rank_state.conformance.note_records(self._rank_state.state.step, step.records)
 
 
@@ -80,7 +80,7 @@ class Warner(Hook):
     """Sends the warnings of this rank's passes, and warns of experts that stay idle in its micro-batches."""
 
     def after_update(self) -> None:
-        """See Hook.after_update."""
+        """Send each of this step's warnings to the host as a note."""
         rank_state = self._rank_state
         engine = rank_state.engine
         step = rank_state.state.step

@@ -79,7 +79,7 @@ class LogFormatter(logging.Formatter):
         self._code = code
 
     def formatException(self, ei: tuple[Any, BaseException | None, Any]) -> str:
-        """See Formatter.formatException."""
+        """Return an error's traceback without Muster's own frames."""
         _, error, _ = ei
         if error is None:
             return ""

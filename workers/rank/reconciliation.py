@@ -1,4 +1,8 @@
-"""Reconciliation at the start of a process group: members settle a partly applied step and reach the latest state."""
+"""Reconciliation at the start of a process group: members settle a partly applied step and reach the latest state.
+
+After a restart, each rank has read only its own tensors, so ranks can fall back to different checkpoints. Ranks do not
+simply adopt the lowest step, because one node with a faulty mount would then discard the job's progress.
+"""
 
 import time
 from collections.abc import Iterable

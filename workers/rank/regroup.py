@@ -2,6 +2,22 @@
 
 From the headers exchanged in each step, all ranks derive the same step at which to leave a generation. From the first
 headers of the next one, they derive which ranks hold the latest state and which must copy it.
+
+A regroup has four phases, which `muster regroups` times. With three ranks, of which one is killed:
+
+- detect: the survivors' connections to it close. They discard the unfinished step, and report the lost peer. Only the
+  update changes the training state, so there is nothing to undo.
+- decide: the controller plans a generation of the two survivors (service/control/regroup). A replacement starts in the
+  background, and joins in a later generation.
+- form: the members connect to each other (collectives/rendezvous.py).
+- copy: one survivor may have received its last slice and applied the step, and the other not. They agree on the highest
+  applied step (`find_start`), and the one that is behind copies that state (state_sync.py).
+
+The two then divide the same micro-batches between them, so the next step has the result that three would have given.
+
+A rescale needs no abort. Hosts get the new plan at different times, so each header names its sender's newest plan, and
+all leave after the first step in which these agree (`decide_next_action`). Only a plan that drops a member interrupts a
+step (`aborts_generation`).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -95,7 +95,7 @@ class Reporting:
         self.times.add(spent, rollouts)
 
     def measure_host_share(self) -> float | None:
-        """See StepTimes.measure_host_share."""
+        """Return the host's median share of a step, or None if the generation has too few steps."""
         return self.times.measure_host_share()
 
     def describe_step_times(self) -> dict[str, object]:
@@ -103,7 +103,7 @@ class Reporting:
         return self.times.get_report_fields()
 
     def summarize_step_times(self, clock: "Clock") -> dict[str, float]:
-        """See StepTimes.summary."""
+        """Return the median time breakdown of a step."""
         return self.times.summary(clock)
 
     def position(self, step: int) -> dict[str, int]:

@@ -3,6 +3,13 @@
 Each rank keeps a copy of its whole partition until the checkpoint is published, so any one replica can complete the
 save. All members write a shard of every save, in step order. A published checkpoint therefore implies that all earlier
 pinned ones are published, and a restart finds or recomputes each of them. See docs/decisions/fault-tolerance.md.
+
+Each generation divides the queue again among the ranks that announce a copy at the rendezvous. A joining rank learns
+the queued steps before it gets the state. If it outlives their holders, it can thus restart the job instead of training
+on without a restore point.
+
+Superseded restore points are uploaded too. A restart may land on any published checkpoint, and then needs that one's
+restore points.
 """
 
 from collections.abc import Collection, Sequence

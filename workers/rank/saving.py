@@ -4,6 +4,15 @@ Each rank writes one shard, and rank 0 publishes the manifest once all are compl
 Pinned checkpoints wait in save_queue.py, and checkpointer.py decides when to save.
 
 A replicated tensor is written only by the first position in the layout that holds it.
+
+A periodic save is postponed while any rank still writes the previous one, because a queued save would be outdated on
+arrival. The ranks all-gather the state of their writers, so they decide alike. In a folder that has not proved slow,
+they first wait briefly, so that a short delay does not move a checkpoint of `every_steps`.
+
+A save whose writer has died is abandoned when the next is due. Ranks agree on the completed checkpoints at rendezvous,
+so none waits for a shard that no peer will write.
+
+Each manifest stores the best step and the early stopping counter, so retention and exports need no controller state.
 """
 
 import threading
@@ -284,7 +293,7 @@ class Checkpointing:
         self.saving.note_restored(step)
 
     def reserve_numbers(self, last: int) -> None:
-        """See `Saver.reserve_numbers`."""
+        """Keep later checkpoints from using the lineage numbers up to `last`."""
         self._saver.reserve_numbers(self._job, last)
 
     def fence(self, poll: Poll) -> None:

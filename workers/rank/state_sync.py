@@ -3,6 +3,9 @@
 Members compare step counts and state digests. A member that is behind copies the latest state in parallel from all
 connected peers that hold it, one slice from each. Different digests for the same step are an error. With a direct
 transport, the tensors that differ move between the devices (device_copies.py).
+
+A rank that catches up from its peers keeps an undo log in `TMPDIR`, since its old state may be the only one left if
+they fail.
 """
 
 import io

@@ -149,7 +149,7 @@ class StepMonitor:
         return step in self.history.restore_points
 
     def is_recovering(self, step: int) -> bool:
-        """See History.is_recovering."""
+        """Return whether the job has not yet made up for the steps that a rollback discarded."""
         return self.history.is_recovering(step)
 
     def compute_median_loss(self) -> float:

@@ -2,6 +2,10 @@
 
 Members exchange offers, open their communicators in the background, and compare their progress before each step. They
 repeat a failed set-up with a backoff.
+
+`auto` trains through the host during the set-up, unless a step or a state copy would move 1 GiB or more: it then waits
+up to one second per GB. `hccl` always waits. After a failure, the backoff doubles from a minute up to an hour. A new
+generation tries at once, but after three failures in a row, it does not wait for the result.
 """
 
 import logging
@@ -90,7 +94,7 @@ class TransportSwitch(Hook):
         self._sent = TRAFFIC.sent
 
     def wait_for_direct(self, size: int) -> None:
-        """See Transport.wait_for_direct."""
+        """Wait a limited time for HCCL before a state copy of `size` bytes. A closing generation does not wait."""
         is_closing = self._generation.plan.is_closing
         self._wait(size, 0.0 if is_closing else COPY_WAIT_SHARE * self._rank_state.work.patience)
 

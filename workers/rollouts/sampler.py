@@ -2,6 +2,12 @@
 
 Gumbel-max picks a partition by its probability, a bucket of its tokens, and a token of the bucket. So a row needs
 about 2 × sqrt(vocabulary) random numbers per token, and only four numbers per partition leave the device.
+
+Top-p and top-k would need an order of the whole vocabulary, so they are not offered.
+
+Equal weights are a weak test of a sampler, because a small error rarely changes a token. Each batch's record therefore
+also has a digest of the sampler's log-probabilities, and `sampler_mismatch` compares them with those of the training
+pass.
 """
 
 import math

@@ -1,6 +1,12 @@
 """Supervision of MindSpore's scheduler process, a child of rank 0.
 
 It has the rank's process group and marker, so the host cleans it up with the rank.
+
+Accelerators use the scheduler, because MindSpore documents its faster TCP store for PyNative mode only. Rank 0 starts
+the scheduler at its first `init()`, because an early one would time out.
+
+Ranks never unregister from the scheduler, because MindSpore can crash with SIGSEGV while it closes that connection on a
+busy node. The scheduler therefore ends with rank 0 and ignores `MS_NODE_TIMEOUT`; the controller detects lost ranks.
 """
 
 import contextlib

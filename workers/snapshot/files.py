@@ -3,6 +3,9 @@
 A snapshot retains a version of each written file: a hard link if it was renamed into place, as checkpoints are,
 otherwise a copy if its size is at most `MAX_COPY_BYTES`. A journal that outlives the process shows when a restarted
 script reads its own earlier output.
+
+A directory scan would see neither reads nor which rank wrote a file. Without rollback, a script that clears its output
+directory would lose its best checkpoint while its callback remembers the best score.
 """
 
 import contextlib

@@ -2,6 +2,9 @@
 
 An audit hook runs before the script deletes, renames or overwrites a checkpoint of an earlier run, and links or copies
 it into `KEPT_FOLDER`. That copy is deleted once the script has saved a checkpoint of the same or a later step.
+
+Another file prefix for the restart would protect only `ModelCheckpoint`, and refusing a deletion would fail the script.
+Linking every file at each restart would double the downloads from S3.
 """
 
 import contextlib

@@ -1,4 +1,11 @@
-"""The system prompt and the template arguments of a job, as defaults for each of its conversations."""
+"""The system prompt and the template arguments of a job, as defaults for each of its conversations.
+
+They are only defaults, because a record's own system message often carries its task or tools. The export records both
+beside its template: a rewritten template would hide them, and a server applies an adapter with the base's template.
+
+An argument must occur in the template's syntax tree. Comparing renderings would refuse a default value, and an argument
+that matters only with tools.
+"""
 
 import json
 from collections.abc import Mapping

@@ -1,4 +1,8 @@
-"""Normalization of `messages`, ShareGPT, Alpaca and prompt/completion records to conversations."""
+"""Normalization of `messages`, ShareGPT, Alpaca and prompt/completion records to conversations.
+
+Different prompt columns are joined, with a note. A fixed `instruction` beside a `question` needs both. Only `prompt` is
+taken for a formatted copy of another column, because a question may contain a short instruction by chance.
+"""
 
 import dataclasses
 import json

@@ -1,4 +1,8 @@
-"""The rule for which errors concern a single record, and the account of the records that were skipped for them."""
+"""The rule for which errors concern a single record, and the account of the records that were skipped for them.
+
+After a JSON syntax error, reading resumes only in JSON Lines: elsewhere, a nested object could be mistaken for a
+record.
+"""
 
 from dataclasses import dataclass, field
 from itertools import groupby

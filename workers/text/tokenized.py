@@ -1,4 +1,8 @@
-"""Reading of tokenized records: their loss masks, their padding, and the documents of a packed row."""
+"""Reading of tokenized records: their loss masks, their padding, and the documents of a packed row.
+
+Packed rows are split, and packed again. Truncation, the validation split and the attention mask then need no second
+kind of sample. LLaMA-Factory's rows are split without `neat_packing` too, because their positions restart.
+"""
 
 from typing import Any
 

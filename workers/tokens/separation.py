@@ -1,4 +1,9 @@
-"""The separation of a mixture's validation samples from the training samples of sources that have the same tokens."""
+"""The separation of a mixture's validation samples from the training samples of sources that have the same tokens.
+
+Overlapping sources are accepted, and the later one yields. Cooling down on a subset is common. The earlier source has
+already been trained on, so only the later one can change. The order comes from the phases, so a branch's spec still
+gives its hash from step 0.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain

@@ -1,4 +1,15 @@
-"""Readers for Pollux's workloads, and for the step counts and step times derived from its measurements."""
+"""Readers for Pollux's workloads, and for the step counts and step times derived from its measurements.
+
+The data folder has these files:
+
+- workloads/SET/*.csv: `time` of submission in seconds, `application`, `num_replicas` and `batch_size`.
+- steps.csv: `application`, `batch_size`, and the `steps` to convergence.
+- speeds.csv: `application`, `batch_size`, `num_replicas`, `shards`, and for each number of `nodes` and `ranks`,
+  `shard_seconds` and `step_seconds`.
+
+The last two are derived from the artifact's validation and placement files. A job has as many micro-batches as it
+requests ranks, or the smallest multiple with which one fits a device.
+"""
 
 import csv
 from collections import defaultdict

@@ -2,6 +2,10 @@
 
 The decision rests on evidence from the rank's own host. If the host is unresponsive, the rank counts as hung only while
 its peers wait for it.
+
+A plain script does not report its waits, so ranks that wait for an evaluation look hung, and the job is stalled only if
+all ranks are. A step callback that works gets the long timeout, because a false restart recurs at the same step and
+fails the job.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence

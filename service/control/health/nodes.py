@@ -2,6 +2,9 @@
 
 A node is quarantined if its health check gives wrong results or is far slower than on other nodes, if an accelerator
 reports a fault, or if its hosts cannot be terminated. witnesses.py has the quarantines that rest on failures of jobs.
+
+A device's penalties have a short expiry, which is renewed while the fault lasts. Recovery needs no further state, and
+survives a restart of the controller.
 """
 
 from collections.abc import Collection, Container, Iterable, Mapping

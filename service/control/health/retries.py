@@ -3,6 +3,10 @@
 Failures of one kind are in a row until the job makes enough new steps between two of them. Only a new highest step
 counts, so a job that redoes the same steps after each restart uses up its budget, however long each attempt runs.
 A budget that the spec sets counts over the job's whole life. See docs/decisions/fault-tolerance.md.
+
+A row ends only at a gap between two failures. A sliding window of 20 steps would let a job crash every five steps. For
+failed audits, a row ends only after a day, because a program that is not deterministic fails them regularly while it
+advances, and must not succeed.
 """
 
 from collections.abc import Iterable, Sequence

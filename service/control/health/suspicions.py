@@ -4,6 +4,9 @@ A job's own code can cause any difference between its ranks, so a job may blame 
 right by training without the fault for far longer than the fault took to appear, which a periodic bug never does.
 Beyond the limit, the fault must reproduce on the same node, far sooner than before.
 See docs/decisions/fault-tolerance.md.
+
+Beyond the limit, a node is tested again. A weekly bug and a node that breaks every week give the same reports. Only the
+broken node fails again at once.
 """
 
 from collections.abc import Iterable, Sequence

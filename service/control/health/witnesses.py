@@ -1,6 +1,13 @@
 """Quarantines that rest on the failures of jobs. Such a job is a witness against the node, but may have a bug itself.
 
 A quarantine therefore ends if the failure follows its witness, and the jobs of one user can close only a few nodes.
+
+The limit across jobs is per user. Resubmissions and a sweep's trials share a bug, even if their code differs. Unrelated
+users share the code of a recipe.
+
+A rank that fails its first audit is only suspected. Its node is quarantined once the job passes an audit elsewhere. The
+rank may differ from its peers in Python state. A passed audit with two or more replicas shows that the program can
+agree.
 """
 
 from collections import Counter, defaultdict

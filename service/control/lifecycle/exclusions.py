@@ -3,6 +3,18 @@
 A failure that an exclusion explains costs no retry. The evidence may concern only this job, such as an outdated copy of
 its data, so other jobs still use the node. health/suspicions.py decides whether the job itself is the cause.
 Quarantines, which apply to all jobs, are in health/nodes.py.
+
+Exclusions are stored in the job's row. They are committed with the failure that they explain, so a controller crash
+cannot restart the job on the same node, or spend a retry.
+
+A job waits for another node only if it has seen the same work succeed on one, or a device has failed. Otherwise a
+nondeterministic program on one machine would wait forever, instead of failing with its cause.
+
+A job leaves a node on which another job has also crashed. Only progress elsewhere separates the node from the program.
+Peers that wait for a crashed rank prove nothing.
+
+A rank on a failed device leaves between two steps. No step is repeated, and the job can save its state. The device may
+already have computed wrong results, which only an audit detects.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,9 @@
-"""Stall handling: the record of a live generation's stalls, their events, and the restart after a deadlock."""
+"""Stall handling: the record of a live generation's stalls, their events, and the restart after a deadlock.
+
+A stall is a flag, not a phase, because clients switch on the released phases. In a deadlock, dataset workers and timers
+still poll, so only a rate of CPU time or I/O counts as work. Growing memory counts only together with CPU time, because
+the kernel also enlarges a blocked process when it merges huge pages.
+"""
 
 import re
 from collections.abc import Mapping

@@ -2,6 +2,9 @@
 
 Combines the program's cost profile with step times measured in earlier layouts. regroup/layout_change.py applies the
 selection.
+
+All ranks are assumed equally fast, because placement is unknown before a change. Sharding the only copy of the weights
+costs steps at a failure, so that layout is selected only if no layout with two replicas fits.
 """
 
 from collections import Counter

@@ -1,4 +1,11 @@
-"""Straggler detection: nodes whose ranks take much longer per micro-batch or decoded token than ranks elsewhere."""
+"""Straggler detection: nodes whose ranks take much longer per micro-batch or decoded token than ranks elsewhere.
+
+A straggler is compared with the same pipeline stage on other nodes. Stages differ in cost, and a comparison with
+earlier steps would blame every node of a uniformly slow cluster.
+
+A trial scheduling pass decides whether a straggler can be replaced, because idle capacity may be promised to a waiting
+job, or lie beyond the team's limit.
+"""
 
 from collections import defaultdict
 from dataclasses import dataclass, replace

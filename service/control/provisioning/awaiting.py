@@ -1,6 +1,9 @@
 """Which waiting jobs can expect new workers, and therefore need not suspend a long job.
 
 A long job yields only to shorten another job's wait. New workers do that too, without a checkpoint and a restart.
+
+Only this rule waits for workers. Quotas, priorities, fair share and queue order are entitlements, so they apply at
+once. The wait has a timeout, because a pod that Kubernetes cannot schedule is not reported as a failed launch.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,8 @@
-"""Exponential backoff of a group's launches while its workers keep turning out bad, as with a broken image."""
+"""Exponential backoff of a group's launches while its workers keep turning out bad, as with a broken image.
+
+Launches back off instead of stopping. The cause of repeated bad workers may be temporary, and a stopped group would
+need an operator.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

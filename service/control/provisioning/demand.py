@@ -3,6 +3,13 @@
 Jobs are served in the scheduler's tiers: first within quota, then by priority, and all minimum sizes of a tier before
 its requested sizes. The queue order, the quota test and the head selection are the scheduler's own functions. Ranks
 beyond a job's request are never counted. Ranks beyond a team's quota are, since the scheduler admits them as borrowed.
+
+Admission is repeated, not taken from the scheduler. The scheduler's offers describe the current nodes, and on an empty
+cluster every job is too large.
+
+A blocked gang gets workers only if it could use them. It is packed as if later jobs were suspended and earlier ones
+shrunk. Otherwise an urgent job could never preempt on a cluster smaller than itself, or new workers would idle behind a
+long job.
 """
 
 from collections import Counter, defaultdict

@@ -2,6 +2,9 @@
 
 Ray's autoscaler keeps an instance that has not joined for an hour after its own last restart, whatever the maximum,
 and fails on one whose group it does not know.
+
+Instances of an earlier cluster name are shown, not terminated. An installation that is restored from a backup under a
+new name would otherwise terminate the original's workers.
 """
 
 from collections.abc import Iterable, Iterator

@@ -2,6 +2,9 @@
 
 An unneeded worker stays schedulable for the idle timeout. It is then drained, and leaves the request only when its
 last host has exited. Ray's autoscaler therefore never terminates a node on which a rank runs or may start.
+
+A release cannot be cancelled, since Ray may already be acting on it. The request has one bundle per node, with a label
+selector for its group. That also enforces the operator's bounds on KubeRay, whose replica bounds Muster never edits.
 """
 
 from collections import Counter

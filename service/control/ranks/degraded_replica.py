@@ -3,6 +3,10 @@
 Each surviving host prepares a standby rank for a smaller replica, which gets the generation's last rank numbers. Its
 mesh positions are offset by the size of a full replica to keep the two kinds apart. When capacity returns, the
 hosts prepare ranks for a full replica again.
+
+Only one replica is degraded. Any survivors can be arranged into full replicas and one remainder, which keeps plans
+simple. If only the degraded replica survives, it saves and the job restarts, since the other hosts must be rebuilt
+anyway.
 """
 
 from collections import Counter

@@ -2,6 +2,9 @@
 
 A joining rank starts while the others train, and is admitted once it is ready and numerically compatible. It is
 terminated if it times out or is no longer needed.
+
+A replacement starts one second after training continues. It runs at low priority to protect the survivors, for at most
+five seconds to avoid starvation.
 """
 
 from collections.abc import Iterable

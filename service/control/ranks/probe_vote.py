@@ -1,6 +1,8 @@
 """The vote on the startup probe, which decides a job's numeric class and probe digests, and rejects the other ranks.
 
 Ranks on one node share its faults, so the value with the most nodes wins, and then the one with the most ranks.
+
+A tie stores no probe, because the job could otherwise never again start on the node that was right.
 """
 
 from collections import defaultdict

@@ -10,6 +10,11 @@ A pass distinguishes four views of the capacity:
 - free: the capacity that the pass has not granted. Running ranks above their job's minimum size may occupy it.
 - spare: the free capacity that can be granted without displacing a running rank.
 - idle: the capacity that no rank occupies now, not even one that is about to exit.
+
+Because no grant is remembered, shrinking needs no rule of its own. Suppose a job has grown into an idle cluster, and
+another team submits one within its quota. The next pass starts the first job at its minimum size, grants the second one
+its request, and gives the first what remains. The difference to the running ranks is the shrink. Only if minimum sizes
+do not fit together does preemption.py suspend a job.
 """
 
 from collections import Counter, defaultdict

@@ -2,6 +2,8 @@
 
 A job that loses the same ranks twice under the same demand is in a cycle. If it was suspended, it is not suspended
 again. If it was shrunk, it does not grow to that size again. Both rules end when the demand changes.
+
+This history is the scheduler's only memory, and a controller restart clears it.
 """
 
 from collections import Counter

@@ -2,6 +2,9 @@
 
 Requests within a quota are served first, and then those that borrow. Within each of the two tiers, priorities are
 served in descending order. Within a priority, the team with the smallest weighted share goes next (max-min fairness).
+
+Between teams, a job requests each intermediate size, so that the elastic policy's bonus for its current size cannot
+override fair share.
 """
 
 from collections import Counter, defaultdict

@@ -1,4 +1,12 @@
-"""Pinned rank counts: when a user's pin yields to the team's quota, and when a job's status names its pin."""
+"""Pinned rank counts: when a user's pin yields to the team's quota, and when a job's status names its pin.
+
+A user's pin is a target, and not a condition of starting. Refusing a pin above the cluster's size would break programs
+that scale before nodes join, and would not help once the cluster shrinks. An operator's pin stays a condition of
+starting, so that a job can be given an exact size.
+
+The quota is checked twice. A request holds the lock of its team's row, so concurrent pins cannot share the same quota.
+Each pass checks it again.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -1,6 +1,9 @@
 """A job's utility by rank count, for the elastic policy: its speedup, with the cost of changing its size.
 
 The cost rises with the job's recent rescales, so that no single job absorbs all arrivals and departures.
+
+Growth also waits for a cooldown, which bounds the time that capacity stays idle. A hard limit on rescales would have to
+violate quotas, or leave a job at its minimum size on an idle cluster.
 """
 
 from collections.abc import Mapping

@@ -2,6 +2,9 @@
 
 Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, verifies it, and writes
 a completion marker. Publishing the manifest commits the checkpoint. See docs/decisions/fault-tolerance.md.
+
+On an accelerator, a rank downloads only its shard. Tensors are assigned by size before any is read. Frozen and trained
+tensors are divided separately, so a large embedding does not push the trained state onto other ranks.
 """
 
 import heapq

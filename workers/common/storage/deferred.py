@@ -2,6 +2,10 @@
 
 The submission stores the list of files. They are copied before the new job starts, and before the source job deletes
 any checkpoint file, whichever comes first. Several processes may do so at once. See docs/decisions/fault-tolerance.md.
+
+The order of operations keeps a concurrent deletion from removing the source too early. The submission records the files
+under `copies/`, and then checks that the source's manifest still exists. Retention and deletion remove a manifest, then
+complete the recorded copies, and only then remove files.
 """
 
 import json

@@ -5,6 +5,11 @@ the seal's step. Numbers are claimed by put-if-absent, so a late writer and a se
 also defines a job's storage keys and stores its end record. It uses no third-party libraries.
 
 A manifest's list of files takes megabytes for a large model. It is stored last, so that most readers stop before it.
+
+Known lineage numbers are not reused, so files that return overwrite no newer manifest. Each plan has the highest number
+that the database or a host's report knows, and seals and checkpoints are numbered above it. If the entry with that
+number is missing, the next 100 numbers are skipped, because a rank 0 may have published more checkpoints than it
+reported. A reported number that is over 1,000 above the previous one is reserved only if the storage has it.
 """
 
 import json

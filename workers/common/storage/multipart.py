@@ -1,6 +1,9 @@
 """Server-side copies of large objects, and removal of incomplete multipart uploads, which listings do not show.
 
 obstore can do neither, so this module uses botocore. Ranks need botocore only to list a store without ListObjectsV2.
+
+Muster aborts incomplete uploads itself, by prefix. Not every store has lifecycle rules. Listing the whole bucket, as
+MinIO requires, would need wider permissions.
 """
 
 import math

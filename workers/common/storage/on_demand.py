@@ -2,6 +2,9 @@
 
 The writer thread knows what is stored, but only the training thread may call MindSpore, so one asks the other. The
 weights never change, so the answer may come steps later. See docs/decisions/fault-tolerance.md.
+
+The first checkpoint of a large model can therefore take several steps. `on_gradients`, or an optimizer or schedule with
+a class of the program, could modify frozen weights. In such jobs, only weights in half storage count as unchanged.
 """
 
 import threading

@@ -1,4 +1,8 @@
-"""Verification of a store by probing: one small request of each kind that Muster sends, each with its own remedy."""
+"""Verification of a store by probing: one small request of each kind that Muster sends, each with its own remedy.
+
+Verification selects the put-if-absent header by probing, not by host name. Private endpoints have any name, and a store
+may ignore a header without an error.
+"""
 
 import secrets
 from collections.abc import Callable

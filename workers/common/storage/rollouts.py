@@ -1,4 +1,8 @@
-"""Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see."""
+"""Storage of a job's rewards, which redone steps and replays reuse, and of the completions that users see.
+
+The first write wins, so a rank of an earlier generation cannot change the rewards. Each scoring rank lists the step's
+folder. Computing the key instead would make scoring wait for the slowest decoder.
+"""
 
 from collections.abc import Collection, Iterable
 from itertools import chain, takewhile

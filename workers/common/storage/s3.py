@@ -1,4 +1,8 @@
-"""Write-once object storage in an S3 bucket, through obstore. See docs/decisions/clusters.md."""
+"""Write-once object storage in an S3 bucket, through obstore. See docs/decisions/clusters.md.
+
+`put` is one conditional request with a random write id in its metadata. After a lost response, the retry recognizes its
+own object. Comparing content would let two writers of equal bytes both win.
+"""
 
 import hashlib
 import math

@@ -1,4 +1,8 @@
-"""Construction of obstore clients from an S3Config alone, and translation of their errors."""
+"""Construction of obstore clients from an S3Config alone, and translation of their errors.
+
+A configuration without keys is refused, and `AWS_*` variables are hidden while a client is built. obstore would
+otherwise contact the metadata address, or let a job's variables redirect its checkpoints.
+"""
 
 import os
 import re

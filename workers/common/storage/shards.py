@@ -1,6 +1,8 @@
 """Streaming writes of a rank's checkpoint files, with content-addressed storage of frozen weights.
 
 A frozen weight has a file of its own, which all checkpoints of the job refer to, whichever layout wrote them.
+
+In a folder, a rank therefore verifies that file every ten minutes, and replaces a damaged one from memory.
 """
 
 import json

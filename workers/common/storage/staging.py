@@ -3,6 +3,9 @@
 Before the trainer modifies the state, it waits until the unwritten remainder fits a bounded staging buffer, and copies
 it there. With an object store or a slow folder, it spills the excess to local disk instead of waiting.
 See docs/decisions/fault-tolerance.md.
+
+The trainer does wait if TMPDIR is a tmpfs, or lacks space for twice the shard. After a write fails once the state has
+changed, the ranks start another save, and wait until the shard is durable.
 """
 
 import contextlib

@@ -2,6 +2,8 @@
 
 A host sends it to its ranks in `Work`. It is not in their environment, which programs often log: it may hold a token.
 A job's secret HF_TOKEN replaces the node's.
+
+No other secret configures downloads. A job that chose the endpoint could have the node's token sent there.
 """
 
 import re

@@ -3,6 +3,8 @@
 MindSpore 2.10 gives such calls one subgraph if their shapes are equal, and the backward pass then reads the last call's
 output in place of the others'. So each call is compiled as `stop_gradient(construct(x)) + zeros(x)`, where the second
 term has the custom gradient. All calls of that term have the same output, and adding it changes no bit.
+
+Copying the cell is no remedy, because a loop or a helper function has one call site for all its calls.
 """
 
 from collections.abc import Callable, Collection, Iterator

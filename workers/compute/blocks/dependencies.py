@@ -1,6 +1,8 @@
 """Data-flow analysis of the code between the blocks: what each call needs from earlier calls and from parameters.
 
 The code is rerun on the trace's example outputs under a FlowTracker. What escapes is needed by all later calls.
+
+At startup, each stage must compute the same arguments with placeholders as without, or it gets all earlier outputs.
 """
 
 import inspect

@@ -1,6 +1,10 @@
 """The executor of blocks and eager mode: runs a pipeline stage's forward and backward passes block by block.
 
 Activations stay on the autograd tape between the passes. Each gradient is freed once it is accumulated.
+
+On an accelerator, each synchronization empties the device's queue. The executor synchronizes twice per micro-batch,
+between the passes: for one flag that says whether a frozen parameter has changed, and for the loss and its weight. If
+the program's cells hold tensors with one element, comparing them takes two more.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence

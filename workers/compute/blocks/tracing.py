@@ -5,6 +5,8 @@ and return the first one's outputs, and tiled operators compute only a sample of
 
 An accelerator holds one partition of a large `ctx.Sum` at a time, and recomputes it in the backward pass. The digests
 and the measured memory are those of the whole block.
+
+The trace does not shorten the sequence, because user code, graphs and the memory estimate depend on its shapes.
 """
 
 from bisect import bisect_left

@@ -1,6 +1,10 @@
 """Selection of the half-stored weights (cells/half_storage.py), and their upcast for the duration of a call.
 
 No copy lives from the forward to the backward pass, which upcasts the weights again.
+
+The upcast happens outside the graph. A cast within the graph would stay on the tape, and MindSpore's CPU cast from bf16
+takes as long as the matrix product. Programs opt in, because a trace cannot show that no branch reads a weight outside
+its cell.
 """
 
 from collections import Counter

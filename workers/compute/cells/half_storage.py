@@ -5,6 +5,8 @@ values are in a second parameter, its storage. The block executor binds it to an
 
 On an accelerator under mixed precision, the weights of a cell with `takes_half_weights` have the compute type instead.
 If that is the stored type, the parameter holds the values itself, and nothing is cast.
+
+Other cells keep float32, because their arithmetic, such as `weight + 1`, would round to 16 bits.
 """
 
 from collections.abc import Iterable

@@ -1,6 +1,9 @@
 """The startup decision whether a scalar that follows the loss is its weight or a metric, by a test of additivity.
 
 A sum and its weight double when the samples are repeated. A mean and an accuracy do not, and logits get more elements.
+
+No test tells `(loss, term)` from two separate losses, so a mean followed by another loss is trained with a note, and
+refused only if the second value could also be a weight.
 """
 
 import logging

@@ -2,6 +2,9 @@
 
 The compiler turns random draws into constants and drops many side effects, and no other rank or checkpoint sees those
 that it keeps. Only a program whose source may have such effects runs as Python, after its graphs have been compiled.
+
+The conformance check cannot find these cases, because a rare draw or a counter has no effect in the steps that it
+compares. No number of trial values shows that nothing depends on a counter, so its flow is read from the source.
 """
 
 import logging

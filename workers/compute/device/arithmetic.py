@@ -2,6 +2,9 @@
 
 Which additions of a summation tree run on a device, and which on the host, depends on the number of ranks. The device
 therefore adds only if it reproduces the host's bits, including subnormals, ties, signed zeros and overflow.
+
+If the device flushes subnormals, the host is set to flush them too. Rounding small gradients away would also avoid
+subnormals, but would change existing hashes.
 """
 
 import logging

@@ -3,6 +3,9 @@
 In the in-place mode, a value is a NumPy array that aliases a tensor. In the copying mode, it is a `DeviceArray`, which
 has NumPy's interface for the few operations that Muster needs but cannot be read as host memory. `upload` and
 `download` move the bytes, and `LINK` counts them. See docs/decisions/runtime.md.
+
+Waits for a copy or an update also wait for an event. `mindspore.runtime.synchronize` only logs a failed wait, after
+which a buffer would hold stale values.
 """
 
 import logging

@@ -1,4 +1,17 @@
-"""NVIDIA GPUs through MindSpore's CUDA 11 plugin. Not run on hardware; see docs/decisions/runtime.md."""
+"""NVIDIA GPUs through MindSpore's CUDA 11 plugin. Not run on hardware; see docs/decisions/runtime.md.
+
+The code rests on these assumptions. Paths refer to the MindSpore 2.10.0 wheel.
+
+- The plugin needs the driver, the CUDA 11 libraries and cuDNN 8 (lib/plugin/libmindspore_gpu.so.11.6).
+- Ray lists one device in CUDA_VISIBLE_DEVICES, so a rank uses device 0 (Ray's _private/utils.py).
+- With CUDA_DEVICE_ORDER=PCI_BUS_ID, CUDA numbers GPUs as `nvidia-smi` does. This is not confirmed.
+- `algo_1` makes both convolution gradients deterministic (device_context/gpu/op_tuning.py), and convolutions use TF32
+  unless it is disabled (device_context/gpu/op_precision.py).
+- cuBLAS is reproducible for one version, architecture and multiprocessor count. With several streams it needs
+  CUBLAS_WORKSPACE_CONFIG (its manual, as quoted by others).
+- The plugin has no bfloat16 kernel and no `Tensor.copy_` (tests/cuda), so copies use `ops.Assign`, and frozen bfloat16
+  weights take four bytes per element.
+"""
 
 import ctypes
 import os

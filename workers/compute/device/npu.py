@@ -1,4 +1,21 @@
-"""Ascend NPUs through CANN. Tested on an emulator, never on hardware; see docs/decisions/runtime.md."""
+"""Ascend NPUs through CANN. Tested on an emulator, never on hardware; see docs/decisions/runtime.md.
+
+The code uses APIs documented for MindSpore 2.5 to 2.10, and rests on these assumptions. Their sources are CANN's
+manuals at hiascend.com, the driver at gitcode.com/cann/driver, and those named:
+
+- Ray lists one device in ASCEND_RT_VISIBLE_DEVICES, so a rank uses device 0 (Ray's _private/accelerators/npu.py).
+- Indices count the devices present, so a container's NPU 0 may be /dev/davinci4 (vllm-ascend, pull request 16256).
+- Graphs need `jit_level` O0. Whole-graph execution, the 910A's default, may keep its own copy of the weights
+  (MindSpore's `MsContext::GetJitLevel`).
+- Without virtual memory management, as on the 910A, a rank takes 15/16 of the free device memory, so a second rank does
+  not fit (MindSpore's `AscendVmmAdapter` and `AscendMemAdapter`).
+- HCCL needs a passwd entry (vllm-ascend, issue 9490).
+- The 910A saturates on overflow. First-generation chips have the names in MindSpore's `kAscendSocVersions`.
+- CANN cannot profile operators when ASCEND_RT_VISIBLE_DEVICES is set, and its compiler needs further Python packages.
+- The CANN version is in the file that MindSpore's run_check/_check_version.py reads, or in the installer's record.
+
+workers/host/npu_table.py and npu_faults.py have the assumptions about `npu-smi`.
+"""
 
 import importlib
 import os

@@ -6,6 +6,9 @@ first reduced to the sums or norms of its rows, by kernels that read it in place
 
 A digest hashes the sums of the rows and of the columns of a tensor's words. One changed word, or two that are swapped,
 change at least one of these sums.
+
+CANN does not promise that a digest's int32 sums wrap, so a self-test checks it; a rank that fails computes on the host.
+The mean multiplies by a reciprocal, because a device's division may round differently.
 """
 
 import hashlib

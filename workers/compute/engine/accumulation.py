@@ -212,7 +212,7 @@ class DeviceAccumulator(GradientAccumulator):
         self._downloads = Downloads(stream)
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
-        """See GradientAccumulator.divert."""
+        """Pass each micro-batch of these slots to `consume`, and form the buckets again without them."""
         super().divert(names, consume)
         self._buckets = assign_buckets(self._pool.slots[name] for name in self._buckets if name not in self._diverted)
 
@@ -275,12 +275,12 @@ class DeviceAccumulator(GradientAccumulator):
         self._downloads.advance()
 
     def finish(self) -> dict[Subtree, Floats]:
-        """See GradientAccumulator.finish."""
+        """Wait for the downloads, and return the sums of the subtrees."""
         self._downloads.advance(waits=True)
         return super().finish()
 
     def release(self) -> None:
-        """See GradientAccumulator.release."""
+        """Cancel the downloads, and return all buffers to the pool."""
         self._downloads.cancel()
         self._buckets.clear()
         super().release()

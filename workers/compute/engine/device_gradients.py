@@ -192,12 +192,12 @@ class ResidentAccumulator(DeviceAccumulator):
         self._is_kept = True
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
-        """See GradientAccumulator.divert."""
+        """Pass each micro-batch of these slots to `consume`, and take them out of their buckets."""
         super().divert(names, consume)
         self._assign([[slot for slot in slots if slot.name not in names] for slots in self._gradients.buckets])
 
     def push(self, micro_batch: int, name: str, value: Value) -> None:
-        """See DeviceAccumulator.push."""
+        """Accumulate a gradient on the device, or download a diverted one for its consumer."""
         if name not in self._diverted:
             super().push(micro_batch, name, value)
             return
@@ -207,7 +207,7 @@ class ResidentAccumulator(DeviceAccumulator):
         self._diverted[name](micro_batch, name, to_host(value))
 
     def advance(self) -> None:
-        """See DeviceAccumulator.advance."""
+        """Start the work that complete sums allow, including the next rounds of the all-reduce."""
         super().advance()
         all_reduce = self._gradients.all_reduce
         # The host waits for all streams after a graph, and must not wait for a peer in that way.
@@ -216,14 +216,14 @@ class ResidentAccumulator(DeviceAccumulator):
             all_reduce.advance()
 
     def finish(self) -> dict[Subtree, Floats]:
-        """See GradientAccumulator.finish."""
+        """Return the sums of the subtrees, and collect the digests that the device has computed."""
         sums = super().finish()
         for label, digest in self._hasher.finish().items():
             self.digests[label.rpartition(" ")[0]] ^= digest
         return sums
 
     def release(self) -> None:
-        """See GradientAccumulator.release."""
+        """Drop the step's buffers, pending digests and device gradients."""
         super().release()
         self._hasher = Digests()
         self._gradients.clear()

@@ -72,7 +72,7 @@ class DeviceReduce:
         self.times = host.times
 
     def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
-        """See Reduce.begin."""
+        """Start a step, and decide whether its gradients stay on the device."""
         assert isinstance(sums, ResidentAccumulator)
         self._needs_all = self._complete_steps > 0
         self._complete_steps -= 1
@@ -94,7 +94,7 @@ class DeviceReduce:
             self._gradients.all_reduce.may_wait = self._model.mesh.layout.weights == 1
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
-        """See Reduce.gather_headers."""
+        """All-gather the headers through the host, and return them in rank order."""
         return self._host.gather_headers(header)
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:

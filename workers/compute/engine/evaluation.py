@@ -38,7 +38,7 @@ FILLED = Reason.of("trial_filled_batch")
 BatchSums = tuple[tuple[float, ...], int]
 """A batch's sums and its number of samples."""
 RunBatch = Callable[[Sequence[Array], int, Callable[[Any], None] | None, int], Sequence[float] | None]
-"""See PassRunner.evaluate."""
+"""Evaluates one batch on this rank's stages, as `PassRunner.evaluate` does."""
 log = logging.getLogger(__name__)
 
 

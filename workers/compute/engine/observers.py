@@ -37,23 +37,23 @@ class ExecutorWrapper:
             self._engine.executor = self._executor
 
     def needs_samples(self, run: int) -> bool:
-        """See Executor.needs_samples."""
+        """Return whether the wrapped executor's stage reads sample columns."""
         return self._executor.needs_samples(run)
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Run the wrapped forward pass, with the micro-batch's gradients routed through this wrapper."""
         return self._executor.forward(self._wrap(batch), run, received)
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run the wrapped backward pass, which hands each gradient to `_take_gradient`."""
         return self._executor.backward(self._wrap(batch), run, received)
 
     def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
-        """See Executor.evaluate."""
+        """Run an evaluation pass without observing it."""
         return self._executor.evaluate(batch, run, received)
 
     def discard(self) -> None:
-        """See Executor.discard."""
+        """Drop the wrapped executor's micro-batches in flight."""
         self._executor.discard()
 
     def _wrap(self, batch: MicroBatch) -> MicroBatch:
@@ -76,7 +76,7 @@ class TracingExecutor(ExecutorWrapper):
 
     @contextmanager
     def attached(self) -> Iterator[None]:
-        """See ExecutorWrapper.attached."""
+        """Observe the passes within the context, and also the arrays of their tensor-parallel sums."""
         self._engine.tp_group.on_arrays = self._note
         try:
             with super().attached():
@@ -85,7 +85,7 @@ class TracingExecutor(ExecutorWrapper):
             self._engine.tp_group.on_arrays = None
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Run the forward pass, and note the digests of its samples, its input and its output."""
         self._note(batch.arrays, False)
         self.samples.append(self.entries[-1])
         self._note([received], True)
@@ -94,7 +94,7 @@ class TracingExecutor(ExecutorWrapper):
         return output
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run the backward pass, and note the digests of what it receives and of the gradients that it produces."""
         self._note([received], True)
         result = super().backward(batch, run, received)
         self._note([result.boundary, np.array(add_digests(self._gradients))], False)
@@ -123,10 +123,10 @@ class MeasuringExecutor(ExecutorWrapper):
         self.non_finite: dict[int, str] = {}
 
     def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
-        """See PassObserver.note_reseed."""
+        """Ignore the random keys, which this observer does not need."""
 
     def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
-        """See PassObserver.note_outputs."""
+        """Note the block if one of its floating-point outputs is not finite."""
         if any(is_overflow(to_host(item)) for item in outputs if is_floating(item.dtype)):
             self.non_finite[index] = block
 

@@ -17,7 +17,7 @@ from workers.numerics.state import Array
 
 
 class DeviceSums(Protocol):
-    """See DeviceAccumulator."""
+    """The part of `DeviceAccumulator` that takes the finished sums."""
 
     def push_subtree(self, name: str, subtree: Subtree, total: DeviceArray) -> None:
         """Accumulate the sum of a slot's next micro-batches."""

@@ -2,6 +2,10 @@
 
 Only `apply` changes the state, so a step can be discarded at any earlier point. Buffers such as batch normalization
 statistics are captured and reset after each micro-batch. The trainer runs the all-reduce between `compute` and `apply`.
+
+This is what makes a failure cheap. A rank that loses a peer during the passes or the all-reduce drops its partial sums,
+and still has the state of the last applied step. The samples and the random numbers follow from the step and the
+micro-batch's index alone, so whichever rank computes that micro-batch next gets the same gradient.
 """
 
 import time
@@ -176,11 +180,11 @@ class Step(PassRunner):
         return 0 if is_cpu_target() else read_pool(HIGH_WATER_MARK)
 
     def verify_data(self) -> None:
-        """See Feed.verify_first_batch."""
+        """Read the first batch again, and raise ProgramError if it has changed."""
         self.feed.verify_first_batch()
 
     def enter(self, transport: Transport, groups: RankGroups, page: ActivityPage) -> None:
-        """See PassRunner.enter."""
+        """Attach to a generation, and keep only the buffers that this rank's share of the micro-batches needs."""
         super().enter(transport, groups, page)
         count = self.sampling.shards
         splits_group = any(border % self.group_size and border < count for border in groups.micro_batches)

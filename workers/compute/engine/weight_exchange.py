@@ -3,6 +3,10 @@
 All ranks of the group make the same exchanges, which follow from the GatherSchedule alone. A rank that skips a block,
 or has no micro-batch, still passes through every window. One exchange is in progress at a time. It starts when a
 window is entered, with the weights of the next window and the gradients of the previous one.
+
+On Ascend in bf16, owners send bf16 casts, and get bf16 gradients back, if one more trace shows that no bit changes.
+That halves the traffic, and the tape keeps no cast copy of the model. It applies to uncompiled cells with
+`takes_half_weights`, to experts and to an untied output head, but not with a fixed loss scale.
 """
 
 import math

@@ -4,6 +4,9 @@ MindSpore's compiler starts a detached thread for each branch on a tensor's valu
 drops its references to the graph. If the compiler has cleaned up by then, which it does at once after an error, the
 thread frees the graph's Python lists without the GIL, and Python aborts. Waiting after the error is too late, because
 MindSpore cleans up and compiles a second time before it raises.
+
+MindSpore's `SINGLE_EVAL` setting avoids the threads, but selects another inference algorithm for the whole process,
+which could change graphs and hashes.
 """
 
 import ctypes

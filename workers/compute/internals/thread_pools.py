@@ -2,6 +2,16 @@
 
 The way a kernel splits its work decides the order of its additions. MindSpore and oneDNN derive the split from the
 core count, the affinity mask and timing measurements; see docs/decisions/reproducibility.md.
+
+Each input of the split, in MindSpore 2.10 with oneDNN 3.10, has its own remedy:
+
+- oneDNN plans each kernel for the affinity mask and the cores per socket, whatever the pool size. MindSpore limits its
+  pool by the machine's cores. Both are made to count `threads` cores.
+- MindSpore's own kernels try another block size every five calls, and keep the fastest. `RMSProp` gives other values
+  with each, so these kernels run on one thread.
+- In a pool of more than four threads, oneDNN's kernels choose their thread count by timing, so a rank uses at most
+  four.
+- On x86-64, pool threads flush denormals to zero and the main thread does not, so the main thread is set to flush too.
 """
 
 import ctypes

@@ -2,6 +2,9 @@
 
 Attention's operands have the layout BSH, which is (sequences, tokens, heads × size). The recipes of stored jobs may use
 SBH, with the tokens first, in which CANN transposes the cache of a large batch. See docs/decisions/runtime.md.
+
+Attention to the cache uses the training kernel with a mask. CANN's inference kernels may be faster, but the emulator
+lacks them.
 """
 
 from collections.abc import Callable, Iterator

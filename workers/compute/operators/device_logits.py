@@ -3,6 +3,8 @@
 A chunk has some tokens and the whole table, so that one cross-entropy kernel reduces it. The forward pass also
 multiplies the loss's gradient by the table, so the backward pass recomputes the logits only for a trained table.
 Nothing is read or uploaded, because the host would wait for the device. Ignored tokens are therefore computed too.
+
+The cross-entropy kernel gets fp32 logits, because it returns the loss in the type of its input.
 """
 
 from collections.abc import Iterator, Sequence

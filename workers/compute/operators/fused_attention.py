@@ -1,6 +1,21 @@
 """Causal attention with Ascend's FlashAttention kernel: on packed documents, or with a mask for each pair of tokens.
 
 The limits are those of MindSpore's `flash_attention_score`, which are tighter than CANN's.
+
+In the deterministic mode, CANN selects a kernel for each call, by these rules for 16-bit types (`op_host` of
+`flash_attention_score` and `flash_attention_score_grad` in gitcode.com/cann/ops-transformer):
+
+- Forward: SameAB for several heads and either a document above 5,120 tokens, or 8,192 tokens in at least four
+  documents, one of at least 512. VarLen for other calls.
+- Gradient: S1s2Bn2 for documents below 1,024 tokens. For a longer one, BasicDet without a sliding window and with a
+  head size up to 128, and otherwise SameAb.
+
+The startup comparison has a case for each kernel that the job's `max_length` can reach. The cases have the job's head
+size, but at most four heads. No rule needs more, so the comparison stays cheap and does not depend on the layout.
+
+A layer with a window is compared with and without one, because a call whose documents all fit the window is plainly
+causal. CANN documents windows for packed documents, but MindSpore does not. With a mask, the forward pass has further
+kernels for special sizes, which are not compared.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,7 +38,7 @@ BLOCK_SIZE = 256
 PROBE_LENGTH = 520
 MIN_PROBE_LENGTH = 64
 LONG_DOCUMENT = 1024
-"""From this length, CANN computes the gradient with other kernels. See docs/decisions/runtime.md."""
+"""From this length, CANN computes the gradient with other kernels, as the module's docstring lists."""
 LONG_PROBE_LENGTH = 1376
 """Its first document, of three quarters, is long."""
 LARGE_CALL_DOCUMENT = 512

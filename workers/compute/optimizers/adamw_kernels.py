@@ -1,4 +1,10 @@
-"""The AdamW update of one tensor outside graph mode: on the host, with portable operators, or with Ascend's kernel."""
+"""The AdamW update of one tensor outside graph mode: on the host, with portable operators, or with Ascend's kernel.
+
+On Ascend, `ctx.AdamW` launches one fused kernel per tensor (`aclnnApplyAdamWV2`) if it matches the host's update at
+startup. The host computes the bias correction, and passes a step so large that the kernel's own is 1: CANN's reference
+and its source disagree on whether steps count from 0. The kernel takes its learning rate as a number, which a graph
+would freeze, so graph mode uses `ops.Adam`, as GPUs do. CANN compiles that operator for each shape.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import astuple

@@ -1,6 +1,9 @@
 """A rank's share of the moving average of the weights, which is training state like an optimizer's moments.
 
 The update is elementwise and rounds each operation to float32, so its result does not depend on slicing.
+
+Because the average is such state, sharding, state transfer, checkpoints, rollbacks and audits need no code for it. It
+is updated outside the optimizer's graph, which stays that of a job without it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,6 +1,11 @@
 """Stateless replacements for MindSpore's random, sparse-gradient and padding primitives.
 
 Each factory takes the primitive's constructor arguments and returns a compilable function with its call signature.
+
+Replaced operators are compared with MindSpore's on edge inputs, because the conformance check sees only the first
+steps' inputs. Two differences remain. A random integer has 24 random bits, so a range of more than 16,777,216 values
+has gaps; a second draw would change all hashes. And a probability above 1 or an empty range raises no error, because a
+graph cannot check a tensor's value.
 """
 
 from collections.abc import Callable

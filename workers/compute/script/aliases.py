@@ -1,6 +1,9 @@
 """Snapshots of the arrays and tensors that share a parameter's memory, such as `weight.asnumpy()` on CPUs.
 
 Such an alias changes with every step, so a restored copy of its values would not behave like it.
+
+It is saved as a reference. Rerunning the script instead would cost the progress of one that only logs
+`learning_rate.asnumpy()`.
 """
 
 import bisect

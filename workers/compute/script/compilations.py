@@ -2,6 +2,8 @@
 
 A graph keeps the Python values and the cells' modes that it was compiled with. Each entry therefore has the state of
 that time, as a delta of the objects that the graph can read.
+
+Rerunning whenever a reachable value changes would also rerun a script that only keeps a counter in its configuration.
 """
 
 import contextlib

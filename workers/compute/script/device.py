@@ -1,6 +1,11 @@
 """Binding of a script to its rank's device, whichever device the script names.
 
 A rank sees one accelerator, numbered 0. Tested on an emulator, never on hardware.
+
+The device is set to 0 before the script starts, because `init()` would otherwise select the one whose number is the
+local rank. Exposing all of a job's devices on a node to each of its ranks would keep `DEVICE_ID` equal to the local
+rank. But that set is known only after the rank has imported MindSpore, and a script could still name a device that
+belongs to another rank.
 """
 
 import functools

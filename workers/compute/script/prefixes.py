@@ -2,6 +2,8 @@
 
 The constructor changes `net` to `net_1` if it finds files with that prefix. It runs before Muster knows whether the
 script resumes itself from those files, so the prefix is changed back only when training starts.
+
+Deleting the first attempt's files instead would lose the progress of a script that resumes itself.
 """
 
 import functools

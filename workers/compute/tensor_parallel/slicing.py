@@ -7,6 +7,9 @@ one partition at a time and checking that nothing else changes.
 A dependency may be switched off at startup, by a gate that is zero or a term that is phased in. So the chosen pairs are
 tested again in other states of the network, and with NaN, which survives a multiplication by zero. A pair that fails
 is still sliced, but every rank holds all its slices.
+
+Operations between two sliced layers run at full size with zeros for remote slices, because they may hard-code the head
+count, and equal shapes give equal rounding.
 """
 
 import logging

@@ -2,6 +2,9 @@
 
 It runs in rounds (workers/numerics/rounds.py), which start during the last backward pass. The sequence of exchanges
 does not depend on when a rank's gradients are complete, so it is the same on all ranks, and each is an all-to-all.
+
+With ZeRO-3 and several replicas, only the first rounds overlap the backward pass, because a wait could deadlock two
+groups.
 """
 
 from collections import defaultdict, deque
@@ -185,7 +188,7 @@ class TwoLevelAllReduce(DeviceAllReduce):
             self._lane.window = LANE_WINDOW
 
     def finish(self) -> dict[int, DeviceArray]:
-        """See DeviceAllReduce.finish."""
+        """Complete the rounds of both levels, and return the total of each bucket that this rank holds."""
         self._reduce_all()
         self._finish_lane()
         while self._ungathered:

@@ -3,6 +3,25 @@
 A transfer waits for the compute stream, and the host polls for its end, so a lost peer blocks only the transfer's own
 stream. Within `queueing_waits`, the compute stream waits instead of the host, and a lost peer blocks both. Nothing may
 synchronize the whole device while a transfer is in flight.
+
+During a transfer, `mindspore.runtime.synchronize()` therefore waits only for MindSpore's current and default streams:
+two pipeline stages that each waited for their whole device would deadlock.
+
+Aborting the compute stream discards its queued kernels, and later ones succeed on whatever the memory holds. Five rules
+keep that from the training state:
+
+- A forward or backward pass ends with a host wait for its exchanges. No update and no reset of a buffer is queued
+  behind a transfer. The ranks then also compare the order of their sums.
+- The abort begins when the stream has reached its first pending wait. The previous update may still be running.
+- A generation's first pass of each shape waits on the host. It may compile, or fill a cache.
+- Before the host reads a tensor, it polls for the exchanges. MindSpore's `item` holds the GIL while it waits, which
+  would prevent the abort. Hang detection also needs to know that the rank waits for a peer.
+- At 16 pending exchanges, the host waits for the older eight. A launch blocks on a full queue, and fails in an abort.
+
+MindSpore does not recover from a failed launch, so a rank whose queue is full anyway exits and is replaced. An operator
+that waits for the device, such as `nonzero`, fails in the abort, and the rank continues. With fewer than five cores, it
+may hold the GIL, and hang detection then ends the rank. MindSpore's timeout for stream waits, by default 2,016 s, also
+applies. Rollouts wait on the host.
 """
 
 import threading
@@ -74,7 +93,7 @@ class Supervision:
 
 @dataclass(eq=False, slots=True)
 class HcclExchange:
-    """See Exchange."""
+    """One batch of HCCL transfers, from its start until it has been waited for."""
 
     communicator: "HcclCommunicator"
     batch: Batch | None
@@ -106,7 +125,7 @@ class HcclCommunicator:
         self.is_queueing = False
 
     def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> HcclExchange:
-        """See Communicator.start."""
+        """Begin to send and receive on the communicator's stream, staging the arrays that HCCL cannot address."""
         assert not max_arrays or all(len(items) <= max_arrays for items in (*sends.values(), *receives.values()))
         exchange = HcclExchange(self, None)
         parts = [(cann.SEND, peer, _stage_send(item)) for peer, items in sends.items() for item in items if item.size]

@@ -2,6 +2,14 @@
 
 The supervisor thread opens and tests the communicators, and then watches for lost peers and stalls over a side channel.
 The closer thread aborts and destroys them. The training thread waits for either only with a timeout.
+
+A communicator runs its operations in order, so each direction between two stages has its own. One takes 32 MiB of
+device memory with two ranks, and otherwise 128 MiB.
+
+After a lost peer, a survivor aborts its busy streams, destroys its communicators and tests its device, each within a
+quarter of `limits.step`. If any of this fails, it exits and is replaced, which quarantines no node. A peer that is lost
+during the setup is worse: `HcclCommInitRootInfo` cannot be interrupted, so its thread stays until HCCL's connection
+timeout, and later generations use the host until then.
 """
 
 import logging

@@ -1,4 +1,17 @@
-"""One HCCL communicator on a stream of its own: batches of device addresses, their events, and their abort."""
+"""One HCCL communicator on a stream of its own: batches of device addresses, their events, and their abort.
+
+Only collectives of three or more ranks within a mesh use `HcclAlltoAllV`. Pipeline activations, tied gradients and
+state copies use `HcclBatchSendRecv`, because every member of a communicator would have to make each collective call.
+That call returns at once, and cannot deadlock, because all ranks serve their peers in order of distance.
+
+An all-to-all moves tensors where they are. Its offsets therefore span separate allocations. The reference does not
+mention that, but the source touches only the given ranges, and the doctor tests it. `HcclAllGather` would need equal,
+adjacent parts, and `HcclBroadcast` one call for each owner.
+
+Beyond a mesh, `HcclAlltoAllV` first all-gathers the counts and waits for its stream. HCCL skips that all-gather on an
+A3 within a super node, and from CANN 9.1 on 910B nodes with equal rank counts and buffers of at least 80 MiB. Muster
+uses batches there too: the emulator models neither case, and a rescale to unequal nodes would bring the wait back.
+"""
 
 import ctypes
 import threading

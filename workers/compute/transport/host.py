@@ -74,7 +74,7 @@ class HostCommunicator:
         """Only Ascend has reliable views. Elsewhere, each direction and peer stages the tensor that is in progress."""
 
     def start(self, sends: Parts, receives: Parts, max_arrays: int = 0) -> "HostCommunicator":
-        """See Communicator.start."""
+        """Send and receive in rounds of chunks. The exchange is complete when this returns."""
         # Peers that get the same values share one copy of each chunk.
         streams: dict[tuple[int, ...], list[int]] = {}
         for peer, items in sends.items():
@@ -93,10 +93,10 @@ class HostCommunicator:
         return self
 
     def wait(self) -> None:
-        """See Exchange.wait."""
+        """Return at once, because `start` has completed the exchange."""
 
     def queueing_waits(self) -> AbstractContextManager[None]:
-        """See Communicator.queueing_waits."""
+        """Return a context that does nothing, because the host always waits for its own transfers."""
         return nullcontext()
 
     def _stage(self, chunk: Chunk, peers: Sequence[int], key: tuple[str, int, int]) -> Outgoing:

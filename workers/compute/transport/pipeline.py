@@ -142,7 +142,7 @@ class Pipe(StageChannel):
         return self._received[what].popleft()
 
     def drain(self) -> None:
-        """See StageChannel.drain."""
+        """Wait until all sends, including those between devices, are acknowledged."""
         for rank, transfers in self._sending.items():
             while transfers:
                 self._receive_next(rank)

@@ -2,6 +2,9 @@
 
 In a reduce-scatter, each rank receives all partial sums of one range of the elements, and adds them on its device. An
 all-gather follows. Additions are element-wise, so the result does not depend on the ranges.
+
+Tensor-parallel sums do not use the gradients' all-reduce, which overwrites its input, launches more kernels, and always
+takes two exchanges.
 """
 
 import operator

@@ -1,4 +1,11 @@
-"""The comparison of one block's results with the job's, which must tell rounding from a different computation."""
+"""The comparison of one block's results with the job's, which must tell rounding from a different computation.
+
+Discrete choices make a block's results jump, and these jumps are measured with larger perturbations. With few tokens,
+one other choice of an expert can change that expert's gradient by several times the tolerance, and a perturbation of
+the size of rounding may not repeat that choice. One of eight times the size almost always does. Smooth changes cancel
+in the sum of two opposite perturbations, so they excuse nothing. A difference that jumps explain may still be a fault,
+so the block does not count as compared.
+"""
 
 import time
 from collections.abc import Callable, Hashable, Mapping

@@ -3,6 +3,8 @@
 The user's code between the blocks runs as usual, because arguments such as an attention mask may have another form on
 the CPU. Every block returns NaNs of the recorded shapes. A chosen one is first run and differentiated on the job's
 arguments and output gradients, while only its own weights are in memory.
+
+NaNs also stand for the weights that are not loaded, so that a missed dependency gives no result instead of a wrong one.
 """
 
 from collections import defaultdict, deque

@@ -2,6 +2,11 @@
 
 A difference above the fixed tolerance counts only if it also exceeds what perturbations at the level of rounding errors
 cause. If only gradients differ, finite differences of the loss decide which side is right.
+
+Finite differences are not used with hooks or `bprop`, because they would confirm a job that ignores these.
+
+PyNative mode runs first, also for a graph-mode job. It needs no compilation, and reveals what MindSpore's compiler
+drops.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

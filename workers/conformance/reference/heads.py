@@ -1,6 +1,10 @@
 """The output head of `ctx.VocabCrossEntropy` in NumPy, for some tokens and for some rows of its table's gradient.
 
 The head returns a row for each token: the logsumexp of each partition's logits, followed by the label's logit.
+
+The head is sampled because of its cost: at 4,096 tokens, that of Qwen3-8B takes three times the operations of a layer.
+Its tokens are independent, and a row of its table's gradient needs only each token's logsumexp, which the job has
+recorded.
 """
 
 from collections.abc import Callable, Sequence

@@ -2,6 +2,10 @@
 
 The job and MindSpore draw other random numbers, so their rows may differ. The pipeline is therefore iterated with
 several seeds, and a job differs only if each of its epochs lies far outside the range of those runs.
+
+A rare event is as likely in each of R plain runs as in the job, so k of them all fall into the job with probability (R
++ 1)⁻ᵏ. The threshold keeps that near 10⁻⁷, and grows with what the plain runs show among themselves. Where the job's
+choice is not one of MindSpore's, the test is left out.
 """
 
 import math

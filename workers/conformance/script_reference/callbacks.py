@@ -1,4 +1,8 @@
-"""Containment of a script's callbacks in the reference: they get neither the network nor unlimited time."""
+"""Containment of a script's callbacks in the reference: they get neither the network nor unlimited time.
+
+An audit hook closes the network. A network namespace needs privileges that many nodes lack. Other programs do not
+inherit the hook, so callbacks may not start any.
+"""
 
 import errno
 import os

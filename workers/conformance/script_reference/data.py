@@ -1,6 +1,9 @@
 """The script's own dataset iterator in the job's order of samples, and the comparison of its batches with the job's.
 
 A pipeline with a fixed order runs as it is. Otherwise, a sampler with the job's rows replaces whatever selects them.
+
+MindSpore seeds an operator once, and the job seeds each sample, so random columns cannot be reproduced. They are found
+from the operators and from the use of the global generators. Two plain readings would miss a rare augmentation.
 """
 
 import copy

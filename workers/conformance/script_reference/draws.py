@@ -48,7 +48,7 @@ class Tabled(nn.Cell):  # type: ignore[misc]
         self.calls.asnumpy()[...] = 0
 
     def words(self, shape: tuple[int, ...]) -> Tensor:
-        """See Hashing.words."""
+        """Return the random words of this call, from the next key in the job's table."""
         ops.assign(self.key, ops.gather(self.table, self.calls % self.period, 0))
         ops.assign(self.calls, self.calls + 1)
         return self.hash_words(shape)

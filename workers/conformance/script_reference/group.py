@@ -2,6 +2,9 @@
 
 The training cell runs once per worker, which is a round. A collective collects its inputs, and returns their result of
 the previous round. Once a round has produced the results that it was given, every worker has seen the true ones.
+
+A process per worker would multiply the memory, the script's start and the compilation by the number of workers. The
+price is that the script runs only as worker 0, and that the attributes of its cells must be restored between workers.
 """
 
 import os

@@ -3,6 +3,9 @@
 MindSpore's loop calls the script's callbacks and its training cell. That call computes the step of every worker,
 compares it, and leaves the job's next state. The process ends after the last recorded step, so the rest of the script
 never runs.
+
+A difference counts only if it occurs in two processes. A script that is seeded by the time differs from its own second
+run, which is no fault of the job.
 """
 
 import faulthandler

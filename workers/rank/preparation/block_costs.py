@@ -1,4 +1,8 @@
-"""Cost profile of a program in blocks or eager mode. It repeats the startup trace, and allocates no weights."""
+"""Cost profile of a program in blocks or eager mode. It repeats the startup trace, and allocates no weights.
+
+A rank with an accelerator measures the profile at startup, because `layout: auto` may be requested later, when the
+device has no free memory for a second process.
+"""
 
 import logging
 import time

@@ -118,7 +118,7 @@ class BlockPartitioner:
         return replace(prepared, partitioner=self)
 
     def release_except(self, active: Prepared) -> None:
-        """See Partitioner.release_except."""
+        """Free the tensors that the active partition does not use."""
         self.program.release_except(active.step.model)
 
     def _can_join_micro_batches(self, mesh: Mesh) -> bool:

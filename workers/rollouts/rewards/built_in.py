@@ -3,6 +3,9 @@
 `answers` has each completion's alternative expected answers, and `are_open` whether its prompt ends with `<think>`.
 A completion has only one final answer, so further guesses gain nothing. Patterns that scan a whole completion take
 linear time, and the others get at most MAX_FORMULA_CHARACTERS.
+
+One grader reads all common answer markers. verl chooses a grader by `data_source`, which most files lack. `exact` never
+evaluates a formula, because it also grades tasks in which `3.10` is not `3.1`.
 """
 
 import re

@@ -1,4 +1,8 @@
-"""Detection of inputs that repeat another input, from samples of their content."""
+"""Detection of inputs that repeat another input, from samples of their content.
+
+Links and copies are named but read, because samples cannot prove that two files are equal, and repeating a source can
+be intended. A compressed file beside its extracted version is left out, because `zstd -d` and `gunzip -k` leave both.
+"""
 
 import hashlib
 from collections import defaultdict

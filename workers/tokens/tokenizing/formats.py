@@ -1,4 +1,8 @@
-"""Rules for which files of a folder are input, by their names, and for the format of an input, by its content."""
+"""Rules for which files of a folder are input, by their names, and for the format of an input, by its content.
+
+Content can only refuse a file, never select it. A listing therefore reads no file, and a damaged download fails the job
+instead of being left out.
+"""
 
 import re
 from itertools import islice

@@ -1,4 +1,8 @@
-"""Resolution of a model name to a local folder, with hub revisions pinned for the life of a job."""
+"""Resolution of a model name to a local folder, with hub revisions pinned for the life of a job.
+
+The first rank to resolve a revision writes its commit and file list to the job's storage, with put-if-absent. Pinning
+at submission would miss programs that call `ctx.pretrained` themselves.
+"""
 
 import hashlib
 import os

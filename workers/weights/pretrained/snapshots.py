@@ -1,4 +1,8 @@
-"""Snapshots of hub repositories in a node's Hugging Face cache: revision lookup, file selection and download."""
+"""Snapshots of hub repositories in a node's Hugging Face cache: revision lookup, file selection and download.
+
+A shard index is downloaded and checked before the weights. It can name files beside the numbered shards, also in
+subfolders, and a wrong index must not cost a whole download.
+"""
 
 import json
 import logging
