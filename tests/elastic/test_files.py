@@ -1,12 +1,14 @@
 """An elastic script's files are those of plain Python, and belong to its checkpoints."""
 
 import gzip
+import os
 import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
 from functools import partial
 
+import numpy as np
 import pytest
 from mindspore.train.summary_pb2 import Event
 
@@ -18,6 +20,7 @@ from workers.common.storage import lineage
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
 from workers.common.wire.protocol import Plan
+from workers.compute.elastic.open_files import OpenFiles
 from workers.local import LocalFailed, LocalRun
 
 pytestmark = pytest.mark.mindspore
@@ -93,6 +96,19 @@ def test_open_files_continue_on_another_rank_and_the_script_ends_as_in_python(tm
     assert decode(read_files(tmp_path)) == plain
     assert "writing steps.bz2, which" in notes["elastic_files_not_continued"]
     assert "elastic_callback_state" not in notes
+
+
+def test_a_flush_shows_every_write_to_a_mapped_file(tmp_path):
+    path = tmp_path / "losses"
+    arrays = [np.memmap(path, "uint8", "w+", shape=4)]
+    files = OpenFiles(tmp_path, [])
+    for step in range(3):
+        os.utime(path, ns=(0, 0))
+        arrays[0][step] = 1
+        if step == 2:  # as when the script's function returns
+            arrays.clear()
+        files.flush()
+        assert path.stat().st_mtime_ns > 0, step
 
 
 def test_a_restart_returns_to_the_files_and_the_callback_state_of_its_checkpoint(tmp_path, plain):

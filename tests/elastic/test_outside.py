@@ -2,8 +2,10 @@
 
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import mindspore as ms
@@ -31,6 +33,8 @@ def create_folders(root):
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).write_text("earlier\n")
     ms.save_checkpoint(ms.nn.Dense(2, 2, 0.5, 0.25), str(home / "last.ckpt"), append_dict={"epoch": 1})
+    with closing(sqlite3.connect(home / "runs.db")) as database:
+        database.executescript("create table steps(step unique, padding); insert into steps values (-1, '')")
     code = shutil.copytree(PROJECT, root / "a/b/code")
     (code / "linked").symlink_to(home / "linked")
     (code / "uploaded.txt").touch(0o444)  # the workspace links to a read-only file
@@ -39,6 +43,11 @@ def create_folders(root):
 
 def list_files(folder):
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.suffix != ".meta")
+
+
+def read_steps(path):
+    with closing(sqlite3.connect(path)) as database:
+        return database.execute("select step from steps order by step").fetchall()
 
 
 @pytest.fixture(scope="module")
@@ -74,6 +83,8 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
     assert list_files(home) == list_files(plain / "home")
     for name in ("out/train.log", "out/steps.csv", "out/late.csv"):
         assert (home / name).read_text() == (plain / "home" / name).read_text()
+    for name in ("runs.db", "out/new.db"):
+        assert read_steps(home / name) == read_steps(plain / "home" / name)
     for name in ("last.ckpt", "out/own-3_4.ckpt"):
         found, expected = (ms.load_checkpoint(str(each / name))["weight"].asnumpy() for each in (home, plain / "home"))
         np.testing.assert_allclose(found, expected, rtol=1e-5)
@@ -97,10 +108,12 @@ with open(f"{out}/arguments.txt", "w") as file:
     print(epochs, file=file)
 logs = [open(f"{out}/{name}.log", mode) for name, mode in (("appended", "a"), ("written", "w"), ("removed", "w"))]
 database = sqlite3.connect(f"{out}/runs.db")
-database.execute("create table if not exists runs(name)")
+database.execute("create table if not exists steps(step)")
 
 def report(context):
     step = context.original_args().cur_step_num
+    with database:
+        database.execute("insert into steps values (?)", (step,))
     if step == 1:
         logging.getLogger("late").addHandler(logging.FileHandler("late.log"))
     with open(f"{out}/reopened.log", "a") as reopened:
@@ -149,8 +162,40 @@ def test_a_resumed_clone_keeps_and_names_what_its_source_has_written(tmp_path):
     assert "appended.log" in notes["elastic_outside_repeated"]
     assert "reopened.log" in notes["elastic_outside_not_rewound"]
     assert "arguments.txt" in notes["elastic_outside_kept"]
-    assert "runs.db" in notes["elastic_outside_database"]
+    assert [step for (step,) in read_steps(out / "runs.db")] == [1, 2, 3, 3, 4, 4, 5, 6]
+    assert "runs.db" in notes["elastic_outside_not_rewound"]
     assert "late.log" in notes["elastic_files_not_continued"]
+
+
+@pytest.mark.sample(1, group="elastic runs")
+@pytest.mark.parametrize("name", ["runs.db", "arguments.txt"])
+def test_a_change_by_another_process_during_the_start_is_not_lost_silently(tmp_path, name):
+    code = tmp_path / "code"
+    out = tmp_path / "out"
+    code.mkdir()
+    out.mkdir()
+    (code / "train.py").write_text(CLONED.replace('arguments.txt", "w"', 'arguments.txt", "r+"'))
+    (out / "arguments.txt").write_text("earlier")
+    job = {"script": ["train.py", "1", str(out)], "elastic": True, "shards": 1, "conformance": "off"}
+    run = LocalRun(job, code, 1, tmp_path, SERVERS)
+    try:
+        run.wait_all(("ready",))
+        if name == "runs.db":
+            with closing(sqlite3.connect(out / name)) as database:
+                database.executescript("create table steps(step); insert into steps values (-1)")
+        else:
+            (out / name).write_text("other")
+        run.send_plan(1)
+        with pytest.raises(LocalFailed) if name == "runs.db" else nullcontext():
+            run.wait_all(("finished",), 1)
+    finally:
+        run.end()
+    if name == "runs.db":
+        assert has_code(run.ranks[0].report.failure.summary, "elastic_outside_database")
+        assert read_steps(out / name) == [(-1,)]
+    else:
+        notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[0].records}
+        assert name in notes["elastic_outside_overwritten"]
 
 
 ADDITIONS = """

@@ -18,6 +18,27 @@ class Descriptor(NamedTuple):
     position: int
 
 
+class Mapping(NamedTuple):
+    """A shared memory mapping of a file."""
+
+    start: int
+    end: int
+    is_writable: bool
+    offset: int
+    path: Path
+
+
+def list_own_mappings() -> list[Mapping]:
+    """Return this process's shared mappings."""
+    mappings = []
+    for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
+        addresses, permissions, offset, *_, name = line.split(maxsplit=5)
+        if permissions in ("rw-s", "r--s"):
+            start, end = (int(address, 16) for address in addresses.split("-"))
+            mappings.append(Mapping(start, end, "w" in permissions, int(offset, 16), Path(name)))
+    return mappings
+
+
 def list_own_writers() -> list[Descriptor]:
     """Return this process's writable descriptors."""
     return [*_list_writers(os.getpid())]

@@ -47,6 +47,11 @@ class FirstRun:
         return [path for each in self.load_baselines() for path in show_baseline(each, upper, self._restore_file)]
 
     @property
+    def is_recorded(self) -> bool:
+        """Whether a run of this job or of its source has been recorded."""
+        return bool(self._baselines)
+
+    @property
     def is_inherited(self) -> bool:
         """Whether only another job's run has been recorded, as in the first run of a resumed clone."""
         return bool(self._baselines) and self._own_key not in self._baselines

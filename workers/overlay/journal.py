@@ -13,6 +13,7 @@ class Event(StrEnum):
     MISSED = "N"
     LISTED = "L"
     READ = "R"
+    """Its number is the file's modification time in nanoseconds."""
     CREATED = "C"
     TRUNCATED = "T"
     WRITTEN = "W"
@@ -48,6 +49,10 @@ class Journal:
     def has(self, path: Path, *events: Event) -> bool:
         """Return whether a path has any of the events."""
         return any(str(path) in self.entries[event] for event in events)
+
+    def find_read_time(self, path: Path) -> int | None:
+        """Return the modification time that a real file had when it was first read, or None if it was not."""
+        return self.entries[Event.READ].get(str(path))
 
 
 def read_journal(file: Path) -> Journal:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from workers.overlay import databases
 from workers.overlay.journal import WRITES, Event
 from workers.overlay.upper import is_merged, read_marker, read_status
 from workers.overlay.view import Overlay
@@ -23,10 +24,32 @@ def publish_changes(view: Overlay, since: float = math.inf, relocate: Relocation
     stay as they are, so that run adds what is missing, replaces what is stale on its own node, and removes nothing.
     """
     publisher = _Publisher(view, since, relocate)
+    publisher.write_databases()
     publisher.write_entries()
     if since == math.inf:
         publisher.remove_entries()
     return min(publisher.change_times, default=0)
+
+
+def list_conflicts(view: Overlay) -> list[Path]:
+    """Return the files that a first run has read and changed, and that another process has changed meanwhile."""
+    journal = view.read_journal()
+    opened = [each for each in databases.list_databases(journal) if not databases.is_replaced(each, journal)]
+    parts = {path for each in opened for path in databases.list_files(each)}
+
+    def is_contested(path: Path) -> bool:
+        read = journal.find_read_time(path)
+        statuses = read_status(path), read_status(view.upper.locate(path))
+        return read is not None and all(each and each.st_mtime_ns != read for each in statuses)
+
+    return [
+        *(each for each in opened if all(databases.has_changed(each, journal, layer) for layer in (view.upper, None))),
+        *(
+            path
+            for path in journal.list_paths(Event.TRUNCATED, Event.WRITTEN)
+            if path not in parts and is_contested(path)
+        ),
+    ]
 
 
 class _Publisher:
@@ -36,7 +59,20 @@ class _Publisher:
         self._since = since
         self._relocate = relocate
         self._written: set[Path] = set()
+        self._database_files: set[Path] = set()
+        """The files that only SQLite may change."""
         self.change_times: list[int] = []
+
+    def write_databases(self) -> None:
+        for database in databases.list_databases(self._journal):
+            files = databases.list_files(database)
+            is_stale = all(self._is_stale(path) for path in files if path.exists())
+            if self._relocate(database) != database or (is_stale and databases.is_replaced(database, self._journal)):
+                continue
+            self._database_files.update(files)
+            if is_stale and databases.has_changed(database, self._journal, self._upper):
+                databases.publish_database(database, self._upper)
+                self.change_times.append(max(each.st_ctime_ns for each in map(read_status, files) if each))
 
     def write_entries(self) -> None:
         for path in self._journal.list_paths(*WRITES):
@@ -50,7 +86,8 @@ class _Publisher:
     def remove_entries(self) -> None:
         """Remove only what the run has removed. Another process may have added files to a folder meanwhile."""
         for path in reversed(self._journal.list_paths(Event.REMOVED)):
-            if self._upper.has_entry(path) or self._relocate(path) != path or read_status(path) is None:
+            is_kept = self._upper.has_entry(path) or path in self._database_files
+            if is_kept or self._relocate(path) != path or read_status(path) is None:
                 continue
             if path.is_symlink() or not path.is_dir():
                 path.unlink(missing_ok=True)
@@ -63,6 +100,8 @@ class _Publisher:
 
     def _write_entry(self, path: Path) -> None:
         self._written.add(path)
+        if path in self._database_files:
+            return
         source = self._upper.locate(path)
         target = self._relocate(path)
         if source.is_symlink() or not source.is_dir():
@@ -87,10 +126,15 @@ class _Publisher:
             return
         if not self._journal.has(path, Event.TRUNCATED, Event.WRITTEN) and self._journal.has(path, Event.APPENDED):
             append_tail(source, self._journal.entries[Event.APPENDED][str(path)], target)
-        elif (new.st_size, new.st_mtime_ns) != (old.st_size, old.st_mtime_ns):
+        elif (new.st_size, new.st_mtime_ns) != (old.st_size, old.st_mtime_ns) and not self._is_unchanged(path, new):
             shutil.copyfile(source, target)
         if new.st_mode != old.st_mode:
             shutil.copymode(source, target)
+
+    def _is_unchanged(self, path: Path, copy: os.stat_result) -> bool:
+        """Return whether the run has only opened a file, whose real content may be newer by now."""
+        opened = self._journal.entries[Event.WRITTEN].get(str(path)), self._journal.find_read_time(path)
+        return (copy.st_size, copy.st_mtime_ns) == opened and not self._journal.has(path, Event.TRUNCATED)
 
 
 def append_tail(source: Path, offset: int, target: Path) -> int:

@@ -85,6 +85,14 @@ class UpperLayer:
         if place := self.reserve(path):
             place.symlink_to(marker)
 
+    def share_file(self, path: Path) -> None:
+        """Let all accesses reach a real file, also one that a marker or a private folder hides."""
+        self.merge_folder(path.parent)
+        place = self.locate(path)
+        if place.parent.is_dir() and read_marker(place) != SHARED and not self.has_entry(path):
+            place.unlink(missing_ok=True)
+            place.symlink_to(SHARED)
+
     def close_folder(self, path: Path, names: list[str]) -> None:
         """Hide a folder's real entries except for `names`, also those that are created later."""
         place = self.locate(path)

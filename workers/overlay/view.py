@@ -11,6 +11,7 @@ import platform
 import shutil
 import sys
 import tempfile
+import traceback
 from collections.abc import Iterable
 from enum import IntEnum
 from pathlib import Path
@@ -21,6 +22,7 @@ import safetensors
 from workers.common.errors import UnfitNode
 from workers.common.messages.reason import Reason
 from workers.kernels import build
+from workers.overlay import databases
 from workers.overlay.journal import CHANGES, Journal, read_journal
 from workers.overlay.upper import MERGED, SHARED, UpperLayer, read_marker
 
@@ -36,6 +38,8 @@ LIBRARY_VARIABLES = (
     "ASCEND_PROCESS_LOG_PATH",
 )
 """The downloads of model hubs, and CANN's logs and compiled operators, which concurrent processes share by design."""
+TRACKERS = frozenset({"mlflow", "optuna"})
+"""Packages whose SQLite database stands for a tracking server. Each run registers there under a new id."""
 
 
 class Mode(IntEnum):
@@ -66,6 +70,8 @@ class Overlay:
         for path in sorted(self.shared):
             if path.parent.is_dir():
                 self.upper.mark(path, SHARED)
+        self.has_connected = False
+        """Whether this process has opened an SQLite connection in the view."""
         self._is_installed = False
         self._mode = Mode.OFF
 
@@ -88,6 +94,10 @@ class Overlay:
         """Return what the view's processes have seen and changed."""
         return read_journal(self.folder / "journal")
 
+    def keep_inode(self, real: int, private: int) -> None:
+        """Make `stat` in this process report a private file's inode for the real one. Both are descriptors."""
+        _load_library().overlay_alias(real, private)
+
     def _set_mode(self, mode: Mode) -> None:
         with (self.folder / "mode").open("r+b") as file:
             file.write(bytes([mode]))
@@ -102,6 +112,7 @@ class Overlay:
             raise UnfitNode(Reason.of("overlay_not_loaded", path=library._name, why=os.strerror(error)))
         self._is_installed = True
         sys.addaudithook(self._share_temporary_file)
+        sys.addaudithook(self._observe_connection)
         self._stage_safetensors()
         # The kernel creates sockets, so their folder must be real. This path is short enough for a socket's address.
         (self.folder / "sockets").mkdir()
@@ -130,6 +141,20 @@ class Overlay:
             path = Path(os.fsdecode(args[0]))
             if str(path.parent) in (tempfile.tempdir, "/dev/shm"):
                 _load_library().overlay_share_new(bytes(path))
+
+    def _observe_connection(self, event: str, args: tuple[Any, ...]) -> None:
+        """An audit hook. A tracker uses its real database if that exists, unless the run has changed it."""
+        if event != "sqlite3.connect" or self._mode != Mode.COPY_ON_WRITE:
+            return
+        self.has_connected = True
+        modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+        if TRACKERS.isdisjoint(name.partition(".")[0] for name in modules):
+            return
+        database = Path(os.fsdecode(args[0])).resolve()
+        is_real = Path(f"/proc/self/root{database}").is_file()  # the view leaves this path to the kernel
+        if is_real and not self.upper.has_entry(database) and not self.read_journal().has(database, *CHANGES):
+            for path in databases.list_files(database):
+                self.upper.share_file(path)
 
 
 @functools.cache

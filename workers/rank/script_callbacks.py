@@ -93,6 +93,8 @@ class Leader:
         if self.generation < 0:
             with self._outside.isolating():
                 self._begin()
+                if self._outside.view.has_connected:
+                    self._script.thread.call(self._open_files.commit_connections)
         self._flush()
         summaries.close_summaries()
         self._retry(partial(self._outside.publish, has_run=self._rank_state.state.step > 0))

@@ -11,7 +11,7 @@ import lzma
 import sys
 import weakref
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from types import ModuleType
 from typing import Any
 
@@ -72,10 +72,15 @@ class OpenStreams:
 
 def find_streams(objects: Iterable[Any]) -> list[Any]:
     """Search these objects and the script's modules for streams, also those made without `open`, such as gzip's."""
+    return find_script_objects(objects, (*FILE_TYPES, *ARCHIVE_TYPES))
+
+
+def find_script_objects(objects: Iterable[Any], kinds: Collection[type]) -> list[Any]:
+    """Search these objects and the script's modules for objects of exactly these types."""
     modules = sys.modules.copy()
     own = {name: each for name, each in modules.items() if type(each) is ModuleType and is_project_module(each)}
     roots = [sys.stdout, sys.stderr, *own.values(), *list_handlers(), *objects]
-    return find_reachable(roots, (*FILE_TYPES, *ARCHIVE_TYPES), modules.keys() - own.keys())
+    return find_reachable(roots, kinds, modules.keys() - own.keys())
 
 
 def list_handlers() -> list[logging.Handler]:

@@ -1,7 +1,9 @@
 """A script that keeps its files outside its folder, and resumes from there. Its argument is an absolute folder."""
 
+import asyncio
 import os
 import signal
+import sqlite3
 import sys
 from pathlib import Path
 
@@ -35,11 +37,19 @@ class Reporting(train.Callback):
         for path in (OUT / "steps.csv", HOME / "all_jobs.txt", self.notes):
             with path.open("a") as file:
                 print(step, file=file)
+        for database in databases:
+            database.execute("create table if not exists steps(step unique, padding)")
+            database.execute("insert or replace into steps values (?, zeroblob(5000))", (step,))  # the file grows
+            database.commit()
         if step == 2:
             (OUT / "waiting").unlink()
             (OUT / "best-2.txt").touch()
+            (OUT / "link-2").symlink_to("train.log")
         if step == 13:  # it is repeated
             (OUT / "best-2.txt").unlink()
+            (OUT / "link-2").unlink()
+            (OUT / "link-13").symlink_to("train.log")
+            (OUT / "exclusive-13").touch(exist_ok=False)
             (OUT / "best-13").mkdir()
             (OUT / "best-13/loss.txt").touch()
             header = "" if (OUT / "late.csv").exists() else "step\n"
@@ -64,6 +74,9 @@ OUT.mkdir()
 log = (OUT / "train.log").open("w")
 print("started with", sorted(os.listdir(HOME / "runs")), file=log)
 (HOME / "runs" / str(len(os.listdir(HOME / "runs")))).mkdir()
+databases = [sqlite3.connect(path) for path in (HOME / "runs.db", OUT / "new.db")]
+databases[0].execute("insert into steps values (0, '')")  # the first step commits it
+asyncio.get_event_loop().run_until_complete(asyncio.sleep(0))
 network = nn.Dense(2, 2, "ones", "zeros")
 state = ms.load_checkpoint(str(LAST))
 first_epoch = int(state.pop("epoch"))

@@ -4,18 +4,22 @@ import os
 import random
 import shlex
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+
+from tests.messages import has_code
 
 ROOT = Path(__file__).parents[3]
 PRELUDE = """
 import ctypes, os, shutil, subprocess, sys
 from pathlib import Path
 from workers.overlay.handles import Handles
-from workers.overlay.publishing import publish_changes
+from workers.overlay.publishing import list_conflicts, publish_changes
 from workers.overlay.view import Overlay
 from tests.unit.workers.test_overlay import describe_tree
 OUT = Path(sys.argv[1])
@@ -257,3 +261,110 @@ Path(NAME).touch()
     assert seen == [["[] old file 7"]] * 2
     contents = {path.name: path.read_text() for path in (out / "new").iterdir()}
     assert contents == {"log": "header\n01", "array": "01", "tee": "01", "0": "", "1": ""}
+
+
+DATABASE = """
+import sqlite3
+def run_outside(code):
+    subprocess.run([sys.executable, "-Sc", f"import sqlite3; {code}"], cwd=OUT, check=True)
+def insert(database, value):
+    with database:
+        database.execute("insert into rows values (?)", (value,))
+"""
+
+
+def create_database(path, mode):
+    database = sqlite3.connect(path)
+    database.executescript(f"pragma journal_mode = {mode}; create table rows(value); insert into rows values ('old')")
+    return database
+
+
+def read_rows(database):
+    assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+    return " ".join(value for (value,) in database.execute("select value from rows"))
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_connection_of_each_run_continues_on_the_real_database(tmp_path, mode):
+    create_database(tmp_path / "runs.db", mode).close()
+    code = f"""{DATABASE}
+view.enter()
+database = sqlite3.connect(OUT / "runs.db")
+database.execute("pragma mmap_size = 1000000")
+insert(database, "start")
+database.execute("pragma wal_checkpoint")
+database.execute("select * from rows").fetchall()
+view.leave()
+publish_changes(view, SINCE)
+assert not Handles(view).replaced
+insert(database, "first")
+run_outside("sqlite3.connect('runs.db').execute('select * from rows').fetchall()")
+second = sqlite3.connect(OUT / "runs.db")
+insert(second, "second")
+second.close()
+insert(database, "last")
+assert "/upper/" not in Path("/proc/self/maps").read_text()
+END
+"""
+    for name, since, end in (("0", "float('inf')", "database.close()"), ("1", "0", "os._exit(0)")):
+        run_code(tmp_path / name, tmp_path, code.replace("SINCE", since).replace("END", end))
+    with closing(sqlite3.connect(tmp_path / "runs.db")) as database:
+        assert read_rows(database) == "old start" + " first second last" * 2
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_the_changes_of_another_process_are_kept_or_reported(tmp_path, mode):
+    names = "idle.db", "opened.db", "contested.db"
+    others = [create_database(tmp_path / name, mode) for name in names]
+    for name in ("opened.txt", "contested.txt"):
+        (tmp_path / name).write_text("old")
+    code = f"""{DATABASE}
+view.enter()
+idle, opened, contested = (sqlite3.connect(OUT / name) for name in {names})
+insert(idle, "start")
+idle.close()
+opened.execute("select * from rows").fetchall()
+insert(contested, "start")
+open(OUT / "opened.txt", "r+").close()
+(OUT / "contested.txt").write_text((OUT / "contested.txt").read_text() + " start")
+view.leave()
+for name in ("opened", "contested"):
+    run_outside(f"sqlite3.connect('{{name}}.db').executescript('insert into rows select char(120)')")
+    (OUT / f"{{name}}.txt").write_text("other")
+print(*(path.name for path in list_conflicts(view)))
+publish_changes(view)
+Handles(view)
+insert(opened, "later")
+"""
+    assert run_code(tmp_path / "run", tmp_path, code) == ["contested.db contested.txt"]
+    assert (tmp_path / "opened.txt").read_text() == "other"
+    for other, expected in zip(others, ("old start", "old x later"), strict=False):
+        other.executescript("insert into rows values ('end')")
+        path = other.execute("pragma database_list").fetchone()[2]
+        command = f"import sqlite3; print(*sum(sqlite3.connect({path!r}).execute('select * from rows'), ()))"
+        assert subprocess.check_output([sys.executable, "-Sc", command], text=True) == f"{expected} end\n"
+    for other in others:
+        other.close()
+
+
+def test_a_tracker_uses_its_real_database_and_an_open_transaction_is_refused(tmp_path):
+    for name in ("tracker.db", "own.db"):
+        create_database(tmp_path / name, "delete").close()
+    code = f"""{DATABASE}
+from workers.common.errors import ProgramError
+view.enter()
+insert(eval("sqlite3.connect(OUT / 'tracker.db')", globals() | {{"__name__": "mlflow.store"}}), "run")
+own = sqlite3.connect(OUT / "own.db")
+own.execute("insert into rows values ('pending')")
+view.leave()
+publish_changes(view, 0)
+try:
+    Handles(view)
+except ProgramError as error:
+    print(error)
+"""
+    (message,) = run_code(tmp_path / "run", tmp_path, code)
+    assert has_code(message, "elastic_outside_transaction")
+    for name, expected in (("tracker.db", "old run"), ("own.db", "old")):
+        with closing(sqlite3.connect(tmp_path / name)) as database:
+            assert read_rows(database) == expected

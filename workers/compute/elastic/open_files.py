@@ -5,6 +5,7 @@ import io
 import logging
 import os
 import sys
+import traceback
 import weakref
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -12,13 +13,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workers.data.descriptors import list_child_writers, list_own_writers
+from workers.data.descriptors import list_child_writers, list_own_mappings, list_own_writers
 from workers.snapshot.continuing import continue_archive, continue_handlers, locate_stream
 from workers.snapshot.nodes import is_open
 from workers.snapshot.streams import (
     ARCHIVE_TYPES,
     FILE_TYPES,
     OPEN_STREAMS,
+    find_script_objects,
     find_streams,
     list_handlers,
     list_streams,
@@ -28,6 +30,8 @@ from workers.snapshot.streams import (
 EVENT_WRITERS = "SummaryWriter", "LogWriter"
 """TensorBoard's and VisualDL's writers, whose threads keep records for minutes."""
 CSV_OPTIONS = "delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting", "skipinitialspace"
+MAX_TOUCHED_BYTES = 64 << 20
+"""A larger mapped file is not read again for each upload."""
 
 
 class OpenFiles:
@@ -41,6 +45,7 @@ class OpenFiles:
         self._opened: set[weakref.ref[Any]] | None = None
         self._found = weakref.WeakSet[Any]()
         """Weak, because a script may rely on a file being closed when its last reference goes."""
+        self._mapped: set[Path] = set()
 
     def flush(self) -> None:
         """Write what the streams have buffered."""
@@ -48,6 +53,32 @@ class OpenFiles:
         for item in (*writers, *list_handlers(), *list_streams(self._objects), *self._list_streams()):
             with suppress(AttributeError, ValueError, BrokenPipeError):  # it cannot be flushed, or is closed
                 item.flush()
+        self._flush_mappings()
+
+    def _flush_mappings(self) -> None:
+        """Let the upload see writes to mapped files, of which only the first to each page changes the file's time."""
+        writable = (each.path for each in list_own_mappings() if each.is_writable)
+        mapped = {path for path in writable if path.is_relative_to(self._root)}
+        for path in mapped | self._mapped:
+            with suppress(FileNotFoundError):
+                if path.stat().st_size <= MAX_TOUCHED_BYTES:
+                    os.utime(path)
+                else:  # once a page is written to the disk, its next write counts as a first one
+                    with path.open("rb") as file:
+                        os.fsync(file.fileno())
+        self._mapped = mapped
+
+    def commit_connections(self) -> None:
+        """In the script's thread: commit its SQLite connections and drop their caches, before their files change."""
+        sqlite3 = sys.modules["_sqlite3"]
+        variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in frame.f_locals.values()]
+        kinds = sqlite3.Connection, *sqlite3.Connection.__subclasses__()
+        for connection in find_script_objects([*variables, *self._objects], kinds):
+            with suppress(sqlite3.Error):  # it is closed, or belongs to another thread
+                if connection.in_transaction:
+                    connection.execute("COMMIT")
+                    connection.execute("BEGIN")  # the script's own COMMIT needs a transaction
+                connection.execute("PRAGMA shrink_memory")
 
     def _list_streams(self) -> list[Any]:
         """A stream such as gzip's wraps a result of `open`, so the slow search is needed only after one is added."""

@@ -23,13 +23,15 @@ from workers.compute.elastic.outside_logs import OutsideLogs
 from workers.compute.elastic.thread import THREAD_NAME
 from workers.data.cache import find_cache_root
 from workers.data.descriptors import Descriptor, list_own_writers
+from workers.overlay import databases
 from workers.overlay.baseline import read_stamp
 from workers.overlay.first_run import FirstRun
 from workers.overlay.handles import Handles
 from workers.overlay.journal import CHANGES, WRITES, Event, Journal
-from workers.overlay.publishing import publish_changes
+from workers.overlay.publishing import list_conflicts, publish_changes
 from workers.overlay.view import Overlay
 from workers.snapshot.files import NUMBERED_CHECKPOINT
+from workers.snapshot.streams import OPEN_STREAMS
 
 PATH_EVENTS = {
     "open": ((0, None),),
@@ -39,11 +41,19 @@ PATH_EVENTS = {
     "os.chmod": ((0, 2),),
     "os.mkdir": ((0, 2),),
     "os.rmdir": ((0, 1),),
+    "os.symlink": ((1, 2),),
+    "os.link": ((1, 3),),
     "shutil.rmtree": ((0, None),),
+    "sqlite3.connect": ((0, None),),
 }
 """The positions of each audit event's paths and their folder descriptors."""
 REMOVALS = "os.remove", "os.rmdir", "shutil.rmtree"
+LINKS = "os.symlink", "os.link"
+ENTRY_EVENTS = (*REMOVALS, *LINKS, "os.rename")
+"""They change a symbolic link instead of its target."""
 TEXT_SAMPLE_BYTES = 1024
+MAX_KEPT_DATABASE_BYTES = 64 << 20
+"""A larger database that the start leaves unchanged is taken for a dataset."""
 
 
 class OutsideFiles:
@@ -136,7 +146,12 @@ class OutsideFiles:
         journal = self.view.read_journal()
         if self._first_run.is_inherited and (kept := self._list_kept(journal)):
             self._notes.append(Reason.of("elastic_outside_kept", names=abridge(kept)))
+        if not self._first_run.is_recorded:
+            self._check_conflicts()
         self._first_run.record(journal, [self._code])
+        for path in databases.list_databases(journal):  # no audit event precedes SQLite's writes
+            if path.stat().st_size <= MAX_KEPT_DATABASE_BYTES:
+                self._first_run.keep_file(path)
         for path in journal.list_paths(*CHANGES):
             is_copy = read_stamp(self.view.upper.locate(path)) == read_stamp(path)  # as after opening with r+
             if not is_copy:
@@ -150,19 +165,26 @@ class OutsideFiles:
             self._handles = Handles(self.view, self._relocate)
         except OSError as error:
             raise ProgramError(Reason.of("elastic_outside_unwritable", why=str(error))) from None
-        if names := sorted(map(str, self._handles.databases)):
-            self._notes.append(Reason.of("elastic_outside_database", names=abridge(names)))
         self._since = 0 if has_run else self._since
         self._owned = set(journal.list_paths(Event.CREATED, Event.TRUNCATED))
         self.written.update(journal.list_paths(*WRITES))
         sys.addaudithook(self._observe_event)
+
+    def _check_conflicts(self) -> None:
+        """Warn if the start's changes overwrite another process's. Raise ProgramError if those are transactions."""
+        conflicts = list_conflicts(self.view)
+        if names := [str(path) for path in conflicts if databases.is_database(path)]:
+            raise ProgramError(Reason.of("elastic_outside_database", names=abridge(names)))
+        if conflicts:
+            self._notes.append(Reason.of("elastic_outside_overwritten", names=abridge(list(map(str, conflicts)))))
 
     def _list_kept(self, journal: Journal) -> list[str]:
         """Return the files of a clone's start, such as a dump of its arguments, that its source wrote differently."""
 
         def is_kept(path: Path) -> bool:
             is_log = str(path) in self._changes.inherited
-            if is_log or "__pycache__" in path.parts or path.is_relative_to(self._code):
+            is_derived = "__pycache__" in path.parts or path.name.endswith(databases.SUFFIXES)
+            if is_log or is_derived or path.is_relative_to(self._code):
                 return False
             place = self.view.upper.locate(path)
             return place.is_file() and path.is_file() and not filecmp.cmp(place, path, shallow=False)
@@ -190,8 +212,12 @@ class OutsideFiles:
 
     def _add_open_logs(self) -> None:
         for each in list_own_writers():
-            if each.path in self.written and _is_log(each):
+            if each.path not in self.written:
+                continue
+            if _is_log(each):
                 self._add_log(each.path, each.flags)
+            elif not each.path.name.endswith(databases.WAL_INDEX):
+                self._changes.add(each.path)
 
     def _add_log(self, path: Path, flags: int) -> None:
         """A clone keeps the lines that its source has appended, as a second run of the plain script would."""
@@ -210,7 +236,7 @@ class OutsideFiles:
         try:
             for name, folder in PATH_EVENTS[event]:
                 with suppress(OSError, TypeError, ValueError):  # the script's own call reports a bad argument
-                    path = _resolve(args[name], -1 if folder is None else args[folder])
+                    path = _resolve(args[name], -1 if folder is None else args[folder], event not in ENTRY_EVENTS)
                     flags = args[2] if event == "open" else 0
                     self._prepare_change(event, path, flags & ~os.O_TRUNC if isinstance(args[name], int) else flags)
         finally:
@@ -221,13 +247,19 @@ class OutsideFiles:
             return
         if threading.current_thread().name == THREAD_NAME:  # a dataset's threads may fill a large cache
             self._changes.add(path)
+        if event == "sqlite3.connect":  # it may only read a large dataset
+            return
+        if event in LINKS or flags & os.O_EXCL:
+            self._changes.prepare_creation(path)
         if event in REMOVALS:
             self._changes.prepare_removal(path)
         self._first_run.keep_file(path)
         if NUMBERED_CHECKPOINT.search(path.name):
             self._logs.add_checkpoint(path)
-        if not flags:
-            return
+        if flags:
+            self._prepare_write(path, flags)
+
+    def _prepare_write(self, path: Path, flags: int) -> None:
         self.written.add(path)
         if not path.exists():
             self._new.add(path)
@@ -246,10 +278,11 @@ def _list_shared(work: Work, code: Path) -> Iterator[Path]:
         yield Path(work.storage)
 
 
-def _resolve(name: Any, folder: int) -> Path:
+def _resolve(name: Any, folder: int, follows_link: bool) -> Path:
     if isinstance(name, int):  # as in `os.fdopen(os.open(...), "a")`
         return Path(f"/proc/self/fd/{name}").resolve()
-    return Path(f"/proc/self/fd/{folder}" if folder >= 0 else ".", os.fsdecode(name)).resolve()
+    path = Path(f"/proc/self/fd/{folder}" if folder >= 0 else ".", os.fsdecode(name))
+    return path.resolve() if follows_link else path.parent.resolve() / path.name
 
 
 def _is_log(file: Descriptor) -> bool:
@@ -258,4 +291,8 @@ def _is_log(file: Descriptor) -> bool:
         return True
     if file.position < file.path.stat().st_size:
         return False
-    return file.flags & os.O_ACCMODE == os.O_WRONLY or b"\0" not in os.pread(file.number, TEXT_SAMPLE_BYTES, 0)
+    if file.flags & os.O_ACCMODE == os.O_WRONLY:
+        return True
+    if sample := os.pread(file.number, TEXT_SAMPLE_BYTES, 0):
+        return b"\0" not in sample
+    return any(each.fileno() == file.number for each in OPEN_STREAMS.list_recorded())  # unlike a new database

@@ -1,7 +1,7 @@
 """The paths outside an elastic script's workspace that its callbacks have changed after their stored state.
 
 Their earlier contents are not stored, so a new leader can only name them. It also lets the callbacks that it runs again
-remove a file or create a folder a second time.
+remove a file, or create a folder, link or exclusive file, a second time.
 """
 
 import functools
@@ -41,6 +41,8 @@ class OutsideChanges:
         self.inherited: Stamps = {}
         self._early: Stamps = {}
         """The stored stamps of what an earlier leader has removed, or created as a folder, after the stored state."""
+        self._created: Stamps = {}
+        """The files and links that an earlier leader has created after the stored state."""
 
     def load(self) -> None:
         """Read what earlier leaders have registered."""
@@ -62,6 +64,7 @@ class OutsideChanges:
         """Write the present stamps to a folder that is stored with the callbacks' state."""
         self._early = {name: stamp for name, stamp in self._early.items() if not (stamp and os.path.lexists(name))}
         stamps = {name: _read_stamp(name) for name in self.inherited | self._own} | self._early
+        stamps |= {name: None for name, stamp in self._created.items() if stamp == stamps.get(name)}
         if stamps or (folder / STAMPS_FILE).exists():
             (folder / STAMPS_FILE).write_text(json.dumps(stamps))
 
@@ -78,6 +81,7 @@ class OutsideChanges:
         stored = self._own | self.inherited | _read_stored(folder)
         found = {name: now for name, stamp in stored.items() if (now := _read_stamp(name)) != stamp}
         self._early = {name: stored[name] for name, now in found.items() if now in (None, FOLDER)}
+        self._created = {name: now for name, now in found.items() if stored[name] is None and now != FOLDER}
         if None in self._early.values():
             self._allow_existing_folders()
         files = (name for name, now in found.items() if FOLDER not in (now, stored[name]))
@@ -87,6 +91,11 @@ class OutsideChanges:
         """Give the callbacks an empty entry to remove, if an earlier leader has removed theirs."""
         if self._early.get(str(path)) and not os.path.lexists(path):
             path.mkdir() if self._early.pop(str(path)) == FOLDER else path.touch()
+
+    def prepare_creation(self, path: Path) -> None:
+        """Remove an earlier leader's file or link before a call that fails if it exists, such as `os.symlink`."""
+        if (stamp := self._created.pop(str(path), None)) and stamp == read_stamp(path):
+            path.unlink()
 
     def _allow_existing_folders(self) -> None:
         """Let `os.mkdir` succeed once for each such folder. An audit hook could only remove it, with its files."""

@@ -3,6 +3,7 @@
 The rank's thread and the script's thread take turns, so MindSpore never runs in both at once.
 """
 
+import asyncio
 import math
 import os
 import sys
@@ -29,6 +30,19 @@ STACK_BYTES = 256 << 20
 """MindSpore's compiler recurses deeply. Only the pages in use take memory."""
 FAILED_EXIT_SECONDS = 30.0
 """How long the report of a script's failure waits for its threads and exit handlers."""
+
+
+class _EventLoopPolicy(asyncio.DefaultEventLoopPolicy):
+    """Creates the script's event loop on demand, as Python does only in the main thread."""
+
+    def get_event_loop(self) -> asyncio.AbstractEventLoop:
+        try:
+            return super().get_event_loop()
+        except RuntimeError:
+            if threading.current_thread().name != THREAD_NAME:
+                raise
+        self.set_event_loop(self.new_event_loop())
+        return super().get_event_loop()
 
 
 class ScriptThread:
@@ -149,6 +163,7 @@ class ScriptThread:
 
     def _run(self) -> None:
         self._ending.install()
+        asyncio.set_event_loop_policy(_EventLoopPolicy())
         failure = None
         try:
             running.run(self.argv, self.folder)

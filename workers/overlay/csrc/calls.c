@@ -57,7 +57,7 @@ static int redirect_open(int folder, const char **path, int flags, struct place 
         if (prepare_creation(place) || prepare_change(place, flags)) return -1;
     } else if (S_ISREG(place->status.st_mode)) {  // devices and pipes are used directly
         bool reads = (flags & O_ACCMODE) != O_WRONLY && !(flags & O_TRUNC);
-        if (reads && place->layer == REAL) record(READ, place->path, 0);
+        if (reads && place->layer == REAL) record_read(place);
         if (writes && prepare_change(place, flags)) return -1;
     }
     if (place->is_redirected) *path = locate(place);
@@ -150,10 +150,40 @@ static char *wrap_mkdtemp(char *name) {
 
 // Reading metadata. Before glibc 2.33, programs call the variants with a version.
 
+// A real file that has replaced an open private one keeps the latter's inode number in this process. SQLite refuses to
+// write if that number changes, and uses it to coordinate the locks of a process's connections.
+#define MAX_ALIASES 1024
+static struct alias {
+    dev_t real_device, device;
+    ino_t real_inode, inode;
+} aliases[MAX_ALIASES];
+static atomic_size_t alias_count;
+
+// Give the file of the descriptor `real` the device and inode numbers of the descriptor `private`.
+PUBLIC void overlay_alias(int real, int private) {
+    struct stat from, to;
+    if (alias_count == MAX_ALIASES || syscall(SYS_fstat, real, &from) || syscall(SYS_fstat, private, &to)) return;
+    aliases[alias_count] = (struct alias){from.st_dev, to.st_dev, from.st_ino, to.st_ino};
+    alias_count++;
+}
+
+static int apply_alias(int result, struct stat *status) {
+    for (const struct alias *each = aliases; !result && each < aliases + alias_count; each++) {
+        if (each->real_inode != status->st_ino || each->real_device != status->st_dev) continue;
+        status->st_dev = each->device;
+        status->st_ino = each->inode;
+        break;
+    }
+    return result;
+}
+
 static int wrap_fstatat(int folder, const char *path, struct stat *status, int flags) {
     REDIRECT(folder, FOLLOWS(flags), INSPECT, -1);
-    return syscall(SYS_newfstatat, folder, path, status, flags);
+    return apply_alias(syscall(SYS_newfstatat, folder, path, status, flags), status);
 }
+
+static int wrap_fstat(int file, struct stat *status) { return apply_alias(syscall(SYS_fstat, file, status), status); }
+static int wrap_fxstat(int version, int file, struct stat *status) { return wrap_fstat(file, status); }
 
 static int wrap_stat(const char *path, struct stat *status) { return wrap_fstatat(AT_FDCWD, path, status, 0); }
 static int wrap_lstat(const char *path, struct stat *status) {
@@ -551,6 +581,7 @@ static FILE *wrap_popen(const char *command, const char *mode) {
     LARGE(X, mkostemps) LARGE(X, mkostemp) LARGE(X, mkstemps) LARGE(X, mkstemp) SAME(X, mkdtemp)                       \
     LARGE(X, fstatat) LARGE(X, stat) LARGE(X, lstat) X(__xstat, wrap_xstat) X(__xstat64, wrap_xstat)                   \
     X(__lxstat, wrap_lxstat) X(__lxstat64, wrap_lxstat) X(__fxstatat, wrap_fxstatat) X(__fxstatat64, wrap_fxstatat)    \
+    LARGE(X, fstat) X(__fxstat, wrap_fxstat) X(__fxstat64, wrap_fxstat)                                                \
     SAME(X, statx) LARGE(X, statfs) LARGE(X, statvfs) SAME(X, ftok) SAME(X, faccessat) SAME(X, access)                 \
     SAME(X, eaccess) X(euidaccess, wrap_eaccess) SAME(X, readlinkat) X(__readlinkat_chk, wrap_readlinkat)              \
     SAME(X, readlink) X(__readlink_chk, wrap_readlink) SAME(X, realpath) X(__realpath_chk, wrap_realpath)              \

@@ -129,7 +129,7 @@ int remove_entry(struct place *place, bool is_folder) {
 // Move an entry that the kernel cannot: a real one, or one on another file system.
 static int move_by_copying(struct place *from, const char *to) {
     if (!S_ISDIR(from->status.st_mode)) {
-        if (from->layer == REAL) record(READ, from->path, 0);
+        if (from->layer == REAL) record_read(from);
         return copy_file(locate(from), &from->status, to, true) ? -1 : remove_entry(from, false);
     }
     struct listing list;
@@ -177,7 +177,7 @@ int link_entry(struct place *from, struct place *to) {
         if (!syscall(SYS_linkat, AT_FDCWD, locate(from), AT_FDCWD, locate(to), 0)) return 0;
         if (errno != EXDEV || from->layer == to->layer) return -1;
     }
-    if (from->layer == REAL) record(READ, from->path, 0);
+    if (from->layer == REAL) record_read(from);
     return copy_file(locate(from), &from->status, locate(to), true);
 }
 

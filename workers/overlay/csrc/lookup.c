@@ -62,6 +62,10 @@ void record(enum event event, const char *path, long size) {
     errno = saved;
 }
 
+void record_read(const struct place *place) {
+    record(READ, place->path, place->status.st_mtim.tv_sec * 1000000000UL + place->status.st_mtim.tv_nsec);
+}
+
 // Convert the kernel's name of an open file or folder to the one that the process sees.
 bool strip_upper(char *path) {
     if (!upper_length || strncmp(path, upper_root, upper_length) || path[upper_length] != '/') return false;

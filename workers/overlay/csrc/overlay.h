@@ -81,6 +81,7 @@ static inline bool is_dots(const char *name) { return !strcmp(name, ".") || !str
 extern char overlay_folder[PATH_MAX];
 enum mode get_mode(void);
 void record(enum event event, const char *path, long size);
+void record_read(const struct place *place);
 bool strip_upper(char *path);
 bool has_target(const char *link, const char *marker);
 int look_up(int folder, const char *path, bool follows, struct place *place);
