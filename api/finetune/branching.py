@@ -18,7 +18,7 @@ from api.finetune.kept_checkpoints import update_kept_steps
 from api.finetune.pretrain_request import add_s3_secrets, count_step_tokens
 from api.finetune.report import Refusal, refusing
 from api.finetune.request import Json, Overrides
-from api.finetune.resuming import create_schedule, has_option
+from api.finetune.resuming import create_schedule
 from api.pretrain_options import (
     Sources,
     Weights,
@@ -28,6 +28,7 @@ from api.pretrain_options import (
     parse_tokens,
     parse_weights,
 )
+from workers.common.jobfolder import stored_recipe
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason, abridge
 from workers.common.spec.coercion import MAX_NUMBER, CheckpointStep, Name, Timeout, derive_job_name
@@ -201,7 +202,7 @@ def check_stored_recipe(parent: str, spec: Json, code: bytes) -> None:
         if (value := spec["params"].get(name)) is None:
             continue
         with refusing("bundle"):
-            is_known = has_option(code, name)
+            is_known = stored_recipe.has_option(code, name)
         if not is_known:
             raise Refusal(Reason.of(refusal, job=parent, value=value), "params")
 
@@ -211,7 +212,7 @@ def omit_token_check(spec: Json, code: bytes) -> Json:
     if "check_tokens" not in spec["params"]:
         return spec
     with refusing("bundle"):
-        is_known = has_option(code, "check_tokens")
+        is_known = stored_recipe.has_option(code, "check_tokens")
     params = {name: value for name, value in spec["params"].items() if is_known or name != "check_tokens"}
     return spec | {"params": params}
 

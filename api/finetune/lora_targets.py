@@ -1,11 +1,8 @@
 """Inheritance of LoRA targets by a request that continues a job, whose recipe may have had another default."""
 
 from api.finetune.request import Json
-from workers.common.jobfolder import bundle
+from workers.common.jobfolder import stored_recipe
 from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
-
-EARLIER_DEFAULT = b"config.latent and params.lora_targets == Params.lora_targets"
-"""Identifies the copies of the recipe's models/config.py that adapt latent attention by default."""
 
 
 def inherit_lora_targets(spec: Json, source: Json, code: bytes | None) -> Json:
@@ -15,6 +12,6 @@ def inherit_lora_targets(spec: Json, source: Json, code: bytes | None) -> Json:
     if not uses_default:
         return spec
     targets = (source.get("params") or {}).get("lora_targets")
-    if not targets and code and EARLIER_DEFAULT in bundle.read_file(code, "models/config.py"):
+    if not targets and code and stored_recipe.adapts_latent_attention(code):
         targets = list(QUERIES_AND_VALUES)
     return spec | {"params": spec["params"] | {"lora_targets": targets}} if targets else spec

@@ -6,7 +6,7 @@ They also refuse an exhausted schedule, which submission predicts here, before t
 
 from api.finetune.request import Json
 from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
-from workers.common.jobfolder import bundle
+from workers.common.jobfolder import bundle, stored_recipe
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.storage.lineage import Checkpoint
@@ -24,8 +24,6 @@ FIXED = {
     )
     for command in (FINETUNE, PRETRAIN)
 }
-PROGRAM_FILES = (("program.py",), ("settings.py",), ("models/decoder.py", "decoder.py"))
-"""Identifies the recipe by one file of each group. Bundles of release 0.2.0 have no `models` folder."""
 SCHEDULE_LENGTHS = ("decay_steps", "schedule_steps")
 """The params that keep the schedule from growing with the job."""
 MAX_SILENT_RISE = 1.1
@@ -33,7 +31,7 @@ MAX_SILENT_RISE = 1.1
 
 def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     """Return the fixed options in which two specs differ, if the new job's bundle is the fine-tuning program."""
-    if not _is_recipe(code):
+    if not stored_recipe.is_recipe(code):
         return []
     try:
         source_options = _read_options(source)
@@ -57,17 +55,12 @@ def list_unsupported_options(source: Json, resumed: Json, code: bytes) -> list[s
     """Return the added options that the bundle's recipe lacks, because an earlier release stored it."""
     given = drop_nulls(resumed.get("params") or {})
     added = [name for name in PARAM_NAMES if name in given and name not in (source.get("params") or {})]
-    if not added or not _is_recipe(code):
+    if not added or not stored_recipe.is_recipe(code):
         return []
     try:
-        return [name for name in added if not has_option(code, name)]
+        return [name for name in added if not stored_recipe.has_option(code, name)]
     except bundle.BundleError:  # admission reports it
         return []
-
-
-def has_option(code: bytes, name: str) -> bool:
-    """Return whether the recipe in a stored bundle has an option. Raises BundleError."""
-    return name.encode() in bundle.read_file(code, "settings.py")
 
 
 def create_schedule(steps: int, params: Params) -> Schedule:
@@ -85,7 +78,7 @@ def find_exhausted_schedule(source: Json, resumed: Json, start: Checkpoint, code
         return None
     pinned = [name for name in SCHEDULE_LENGTHS if getattr(params, name)]
     is_same_plan = (source.get("steps"), source_options) == (steps, select_schedule_options(params))
-    if not (pinned and steps) or is_same_plan or not _is_recipe(code):
+    if not (pinned and steps) or is_same_plan or not stored_recipe.is_recipe(code):
         return None
     remaining = _describe_remaining(create_schedule(steps, params), steps, start)
     if not remaining.is_exhausted:
@@ -127,10 +120,6 @@ def explain_rate_rise(source: Json, spec: JobFields, start: Checkpoint) -> list[
 def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> RemainingSchedule:
     updates = start.manifest["head"].get("step_counts", {}).get("applied", start.step)
     return RemainingSchedule(schedule.zero_from, steps, start.step, updates)
-
-
-def _is_recipe(code: bytes) -> bool:
-    return all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES)
 
 
 def _read_options(spec: Json) -> Json:

@@ -12,7 +12,7 @@ from api.finetune.report import RewardTest, SampleCompletion
 from api.finetune.request import read_on_policy
 from api.finetune.sample_completions import asks_for_marker, invent_wrong_answer, mark_answer, write_reasoning
 from api.reward_files import REWARD_FOLDER, needs_upload
-from workers.common.jobfolder import bundle
+from workers.common.jobfolder import bundle, stored_recipe
 from workers.common.messages.reason import Reason
 from workers.common.rewards import RewardSource
 from workers.common.spec.model import JobFields
@@ -60,7 +60,7 @@ def _get_bound_name(node: ast.AST) -> str | None:
 def list_missing_rewards(spec: JobFields, code: bytes) -> list[Reason]:
     """Return an error for each reward file that is neither in a job's data nor in its bundle of the recipe."""
     params = read_on_policy({"params": spec.params})
-    if params is None or not bundle.has_file(code, "objectives/on_policy.py"):
+    if params is None or not stored_recipe.has_rewards(code):
         return []
     files = dict.fromkeys(split_reward(each)[0] for each in params.reward)
     missing = [file for file in files if needs_upload(file, spec.data) and not bundle.has_file(code, normpath(file))]

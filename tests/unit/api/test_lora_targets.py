@@ -48,6 +48,7 @@ def test_continuations_keep_the_default_of_their_source(bench, tmp_path, is_rele
     shutil.copytree(FOLDER, tmp_path / "recipe")
     if is_released:
         (tmp_path / "recipe/models/config.py").write_text(RELEASED)
+        (tmp_path / "recipe/recipe.json").unlink()
     digest, code = packing.pack(tmp_path / "recipe")
     bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
     source = bench.submit(bundle=digest, params=REQUEST).json()

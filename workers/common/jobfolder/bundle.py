@@ -19,7 +19,7 @@ import zipfile
 import zlib
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -159,6 +159,12 @@ def has_file(data: bytes, name: str) -> bool:
 def read_file(data: bytes, name: str) -> bytes:
     """Return the content of a file in the bundle, or b"" if there is none. Raises BundleError."""
     return _read_first(data, name)[1]
+
+
+def read_files(data: bytes, names: Collection[str]) -> dict[str, bytes]:
+    """Return the content of those named files that the bundle contains. Raises BundleError."""
+    with _open_archive(data, MAX_CHECK_SECONDS) as readers:
+        return {name: b"".join(readers[name]()) for name in names if name in readers}
 
 
 def _read_first(data: bytes, *wanted: str) -> tuple[str | None, bytes, list[str]]:

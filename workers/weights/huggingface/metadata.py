@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from workers.common.errors import ProgramError, StorageError
+from workers.common.jobfolder import stored_recipe
 from workers.common.jobfolder.bundle import BundleError, check_name
 from workers.common.messages.reason import Reason
 from workers.common.storage import lineage
@@ -59,8 +60,6 @@ COPIED_FILES = (
 """An allowlist, because a shard index or an adapter configuration of the base would change what loads."""
 REBUILT_TOKENIZERS = {"GPT2Tokenizer": "right", "LlamaTokenizer": "left"}
 """Classes for which transformers 5 ignores the pre-tokenizer that training used, with their default padding sides."""
-SHALLOW_MERGE = b"DEFAULTS | drop_nulls({**given, **params.config})"
-"""Identifies the copies of the fine-tuning recipe's settings.py in which a nested `rope_theta` beats the override."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,10 +216,9 @@ def _check_saved_modules(names: Collection[str], modules: Sequence[str]) -> Coll
 
 def drop_unused_theta(declared: HuggingFace, code: Path) -> HuggingFace:
     """Remove an override of `rope_theta` that a stored copy of the first fine-tuning program does not train with."""
-    settings = code / "settings.py"
     if "rope_theta" not in declared.config or declared.base is None:
         return declared
-    if not settings.is_file() or SHALLOW_MERGE not in settings.read_bytes():
+    if not stored_recipe.ignores_theta_override(code):
         return declared
     config = _read_json(declared.locate_base()[0] / "config.json") | dict(declared.config)
     if (config.get("rope_scaling") or config.get("rope_parameters") or {}).get("rope_theta") is None:
