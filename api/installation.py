@@ -1,11 +1,11 @@
 """Detection of the installed distribution: the full installation (`muster`) or the light client (`muster-client`)."""
 
 from importlib.metadata import version
-from pathlib import Path
 
 from api import VERSION
+from workers.common import entry_points
 
-IS_FULL = (Path(__file__).parent / "cli" / "full" / "__init__.py").exists()
+IS_FULL = entry_points.FULL_CLI.file.exists()
 """Decided by Muster's own files, because a user's environment may contain MindSpore or Ray for other reasons."""
 
 

@@ -12,14 +12,14 @@ from typing import Any
 from api.client import Client, Job, MusterError, NotReachable, Result
 from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
-from service.settings import ROOT
+from workers.common import entry_points
 from workers.common.messages.reason import walk
 from workers.common.wire.devices import DeviceKind
 from workers.tools.hccl_reports import DEGREES
 from workers.tools.workload import reference
 
 Json = dict[str, Any]
-WORKLOAD = ROOT / "workers" / "tools" / "workload"
+WORKLOAD = entry_points.DOCTOR_WORKLOAD.file.parent
 MICRO_BATCHES = 4
 PROGRAM: Json = {
     "program": "program:build",

@@ -18,6 +18,7 @@ from service.install import lifetime
 from service.install.crash_logs import describe_crash_loop
 from service.install.home import prepare
 from service.settings import Settings
+from workers.common import entry_points
 
 PR_SET_PDEATHSIG = 1
 START_TIMEOUT_SECONDS = 180.0
@@ -79,7 +80,7 @@ class PrivateService:
         settings.logs.mkdir()
         self.client = Client.of_home(settings.home)
         with self._log.open("ab") as log:
-            argv = ["service", "supervisor", "--home", str(settings.home)]
+            argv = [entry_points.SERVICE.module, "supervisor", "--home", str(settings.home)]
             self._supervisor = _start_module(argv, env, settings.home, stdout=log, stderr=log)
 
     def wait_ready(self) -> None:

@@ -26,6 +26,7 @@ from api.doctor.runner import CheckRunner
 from api.installation import describe_version
 from service.clock import utc_now
 from service.settings import ROOT, Settings
+from workers.common import entry_points
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated, npu_lacks_bf16
 from workers.common.wire.findings import parse_findings, split_exit_codes
@@ -227,7 +228,7 @@ class AcceptanceRun:
             self._runner.record(Result(name, None, Reason.of("doctor_needs_devices")))
 
     def _run_tool(self, step: str, cwd: Path, *argv: str, **variables: str) -> tuple[int, str, str]:
-        command = ["workers.tools.device_check", step, self._request.device, *argv]
+        command = [entry_points.DEVICE_CHECK.module, step, self._request.device, *argv]
         code, output, errors = run_module(
             command, self._env | variables | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
         )

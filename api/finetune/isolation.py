@@ -16,6 +16,7 @@ import psutil
 
 from api.finetune.report import MAX_RECORDS, Message, Refusal, Report
 from service.settings import ROOT
+from workers.common import entry_points
 from workers.common.collector import freeze_imports
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -89,7 +90,7 @@ def _hand_over(folder: Path, files: Mapping[str, Path]) -> str:
 
 
 def _run_process(folder: str, body: str, box: Sandbox | None) -> Report:
-    command = [sys.executable, "-P", "-m", __name__]
+    command = [sys.executable, "-P", "-m", entry_points.PREFLIGHT.module]
     environ = os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": folder}
     if box is not None:
         environ = box.build_environment(os.environ) | {"TMPDIR": str(box.files)}

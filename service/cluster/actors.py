@@ -1,7 +1,7 @@
 """Ray actors and tasks that run on the nodes: rank hosts, orphan cleanup, device telemetry and the release query.
 
 During an upgrade, the controller and the nodes run different releases. Pickled code refers to other code by module and
-name, so it may use only the names in this module, which every release provides.
+name, so it may use only the names of `PICKLED_BY_RAY` in workers/common/entry_points.py.
 """
 
 import os
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import ray
 
+from workers.common import entry_points
 from workers.common.wire.forks import SCRATCH_VARIABLE
 from workers.host import process, rank_host
 from workers.host.isolated_host import IsolatedHost
@@ -19,6 +20,9 @@ from workers.isolation.config import read_node_isolation
 from workers.isolation.leases import list_leases
 from workers.isolation.processes import list_processes
 from workers.isolation.sandbox import list_sandboxes
+
+RELEASE_PATH = entry_points.RELEASE_FILE.path
+"""A task carries this string, because a node of an earlier release lacks the table."""
 
 
 def create_host(work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> RankHost | IsolatedHost:
@@ -71,14 +75,19 @@ def read_release() -> str:
     """Return the release that a new host on this node would run, or "" for 0.4.0 and earlier.
 
     It reads the file, because this worker may have imported modules before an upgrade. The worker then exits, so that
-    it cannot become a host after one.
+    it cannot become a host after one. Raises FileNotFoundError if a later release lacks the file.
     """
     import runpy
 
     import workers
 
-    path = Path(workers.__file__).parent / "common" / "release.py"
-    return str(runpy.run_path(str(path))["RELEASE"]) if path.exists() else ""
+    path = Path(workers.__file__).parents[1] / RELEASE_PATH
+    if not path.exists():
+        from service.cluster import actors
+
+        if not hasattr(actors, "read_release"):  # release 0.5.0 added both the file and this task
+            return ""
+    return str(runpy.run_path(str(path))["RELEASE"])
 
 
 class RankHostActor:

@@ -11,6 +11,7 @@ from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.errors import ClusterUnavailable
+from workers.common import entry_points
 from workers.common.errors import StorageError, UnfitNode
 from workers.common.storage.backends import open_storage
 from workers.common.wire.devices import VISIBLE_VARIABLES
@@ -22,6 +23,8 @@ from workers.host.telemetry import read_devices
 INSPECTION_TIMEOUT_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
 """Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
+KERNELS_PACKAGE = entry_points.KERNELS.module
+"""A task carries this string, because a node of an earlier release lacks the table."""
 
 Sight = tuple[bytes | None, float, dict[str, int]]
 """The object that a node read, its time, and its devices."""
@@ -48,7 +51,7 @@ def _inspect_hccl() -> tuple[bool | None, str]:
 @ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
 def _inspect_kernels() -> str:
     """Return why this node cannot load its CPU kernels, or an empty string. The node may run an earlier release."""
-    if importlib.util.find_spec("workers.kernels") is None:  # before release 0.6.0
+    if importlib.util.find_spec(KERNELS_PACKAGE) is None:  # before release 0.6.0
         return ""
     from workers.kernels.library import load_library
 

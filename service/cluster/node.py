@@ -14,6 +14,7 @@ from typing import Any
 from service.cluster.labels import detect_labels
 from service.cluster.ray_import import defer_unused_libraries
 from service.labels import VARIABLE, format_labels, parse_labels
+from workers.common import entry_points
 from workers.common.storage.disks import replace_output_streams
 
 with defer_unused_libraries():
@@ -73,7 +74,7 @@ def _replace_agents(command: list[str]) -> list[str]:
 
 def _replace_worker(command: list[str]) -> list[str]:
     script = subprocess.list2cmdline([WORKER_SCRIPT])
-    return [word.replace(script, "-P -m service.cluster.worker") for word in command]
+    return [word.replace(script, f"-P -m {entry_points.RAY_WORKER.module}") for word in command]
 
 
 def count_usable_cpus() -> int:
@@ -94,8 +95,8 @@ def start(arguments: Sequence[str]) -> None:
         constants = vars(ray_constants) | {"ENABLE_RAY_CLUSTER": True}
         scripts.ray_constants = SimpleNamespace(**constants)
     # A worker prints a marker before each actor and task, and would die if its log's disk is full.
-    hook = f"{replace_output_streams.__module__}.{replace_output_streams.__name__}"
-    os.environ[ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = hook
+    hook = entry_points.RAY_SETUP_HOOK
+    os.environ[ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = f"{hook.module}.{hook.names}"
     labels = parse_labels([os.environ.get(VARIABLE, "")], VARIABLE) | detect_labels()
     cpus = [] if "--num-cpus" in arguments else ["--num-cpus", str(count_usable_cpus())]
     sys.argv = ["ray", "start", "--labels", format_labels(labels), *cpus, *arguments]

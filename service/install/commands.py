@@ -8,6 +8,7 @@ from typing import Literal
 from service.install.home import own_address
 from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, Settings, service_mark
+from workers.common import entry_points
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
 from workers.common.wire.devices import list_cann_paths
 from workers.common.wire.forks import INSTALLATION, SCRATCH_VARIABLE
@@ -41,7 +42,7 @@ def command_of(settings: Settings, part: Component) -> list[str]:
     """Return the command line of a component."""
     if part in ("ray", "node"):
         return _ray_command(settings, is_head=part == "ray")
-    return [sys.executable, "-m", "service", part, "--home", str(settings.home)]
+    return [sys.executable, "-m", entry_points.SERVICE.module, part, "--home", str(settings.home)]
 
 
 def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
@@ -49,7 +50,7 @@ def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
     command = [
         sys.executable,
         "-m",
-        "service.cluster.node",
+        entry_points.RAY_NODE.module,
         "--block",
         "--disable-usage-stats",
         "--object-store-memory",

@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from service.install.commands import build_python_path
 from service.settings import Settings, is_same_file
+from workers.common import entry_points
 from workers.common.storage.config import CONFIG_FILE, KEY_VARIABLES
 
 HEARTBEAT_TIMEOUT_SECONDS = 30.0
@@ -101,7 +102,7 @@ def exec_supervisor(home: Path, *arguments: str) -> NoReturn:
 
 
 def _build_supervisor_command(home: Path) -> tuple[list[str], dict[str, str]]:
-    command = [sys.executable, "-m", "service", "supervisor", "--home", str(home)]
+    command = [sys.executable, "-m", entry_points.SERVICE.module, "supervisor", "--home", str(home)]
     dropped = {*CLI_CREDENTIALS, *(KEY_VARIABLES.values() if (home / CONFIG_FILE).exists() else ())}
     inherited = {name: value for name, value in os.environ.items() if name not in dropped}
     return command, inherited | {"PYTHONPATH": build_python_path(), "PYTHONUNBUFFERED": "1"}

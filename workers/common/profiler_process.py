@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import psutil
 
+from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Json, Reason
 from workers.common.wire.costs import Survey
@@ -20,7 +21,7 @@ TOO_LARGE = Reason.of("refused_too_large")
 def measure(python: str, argv: Sequence[str], environment: Mapping[str, str], work: bytes = b"") -> Survey | str:
     """Run the profiler with `work` on standard input. Return the cost profile or an error message."""
     # Without -P, a workers.py in the working directory would shadow the package.
-    command = [python, "-P", "-m", "workers.rank.profiling.cost_profile", *argv]
+    command = [python, "-P", "-m", entry_points.COST_PROFILER.module, *argv]
     ended = subprocess.run(command, input=work, env=dict(environment), capture_output=True, check=False)
     if ended.returncode == -signal.SIGKILL:  # the out-of-memory killer picks it first (see `_read_job_work`)
         return TOO_LARGE

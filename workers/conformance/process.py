@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from workers.common import entry_points
 from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.scratch import find_scratch
@@ -171,7 +172,7 @@ def _run_reference(request: ReferenceRequest, deadline: float, *, may_repeat: bo
     One that SIGTERM ends is repeated. Slurm signals every process, and a stored verdict would end the check for good.
     """
     environment = create_cpu_environment()
-    command = [sys.executable, "-P", "-m", "workers.conformance"]
+    command = [sys.executable, "-P", "-m", entry_points.CONFORMANCE.module]
     scratch = tempfile.TemporaryDirectory(prefix="conformance-", dir=find_scratch(), ignore_cleanup_errors=True)
     with scratch as name, tempfile.TemporaryFile(dir=name) as log:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:

@@ -87,8 +87,7 @@ def has_splits(data: Any) -> bool:
 
 def is_pipeline(dataset: Any) -> bool:
     """Return whether `as_indexable` has made this of a mindspore.dataset, without importing MindSpore."""
-    module = sys.modules.get(f"{__package__}.pipeline")
-    return module is not None and isinstance(dataset, module.Pipeline)
+    return hasattr(type(dataset), "IS_MUSTER_PIPELINE")
 
 
 def list_fields(value: Any) -> tuple[tuple[str, ...], ...]:

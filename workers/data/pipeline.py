@@ -68,6 +68,8 @@ class Epoch:
 class Pipeline:
     """A pipeline as a dataset. Indexing it reads the first epoch."""
 
+    IS_MUSTER_PIPELINE = True
+    """Lets `is_pipeline` recognize this class without importing it, and with it MindSpore."""
     is_even = False
     """See Sampling."""
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 
+from workers.common import entry_points
 from workers.common.errors import ForkFailed
 from workers.common.messages.reason import Reason
 from workers.common.storage.gateway import shorten_address
@@ -147,7 +148,7 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
     command = [
         servers.python,
         "-m",
-        "workers.rank.fork_server",
+        entry_points.FORK_SERVER.module,
         str(servers.linger.total_seconds()),
         servers.kind.entry,
         servers.kind.loads,

@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from workers.common import entry_points
 from workers.common.errors import ForkFailed
 from workers.common.messages.reason import Reason
 from workers.common.storage.gateway import shorten_address
@@ -119,7 +120,7 @@ def _start_server(box: Sandbox, place: Path, environ: Mapping[str, str]) -> sock
         with shorten_address(place / SOCKET) as address:
             listener.bind(address)
         listener.listen(1024)
-        command = box.wrap_python(["-m", "workers.tools.team_host", "serve", str(listener.fileno())], environ)
+        command = box.wrap_python(["-m", entry_points.TEAM_HOST.module, "serve", str(listener.fileno())], environ)
         with (place / forking.LOG).open("wb") as log:
             # The shell exits at once, because Ray kills the children of a host that ends.
             subprocess.run(

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common import entry_points
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.lineage import Json
 from workers.common.wire.protocol import Work, encode
@@ -34,7 +35,7 @@ class CompletionRequest(msgspec.Struct, frozen=True):
 def generate_completions(request: CompletionRequest, poll: Callable[[], object]) -> tuple[list[Json], Reason]:
     """Return the finished completions, and why any are missing. `poll` is polled, and may raise to abort."""
     with tempfile.TemporaryDirectory(prefix="answers-", dir=".") as name:
-        command = [sys.executable, "-P", "-m", "workers.inference", os.path.abspath(name)]
+        command = [sys.executable, "-P", "-m", entry_points.INFERENCE.module, os.path.abspath(name)]
         with subprocess.Popen(command, env=create_cpu_environment() | {"GLOG_v": "3"}, stdin=subprocess.PIPE) as run:
             try:
                 with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]

@@ -17,6 +17,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from workers.common import entry_points
 from workers.common.errors import CannotIsolate
 from workers.common.messages.reason import Reason
 from workers.common.wire.forks import FIXED
@@ -85,7 +86,8 @@ class Sandbox:
             "readable": [*SYSTEM_PATHS, sys.prefix, sys.base_prefix, *packages, *sorted(named)],
             "writable": [str(self.folder), *WRITABLE_PATHS, *self.node.options.shared],
         }
-        return [sys.executable, "-I", "-S", enter.__file__, json.dumps(rules), sys.executable, "-s", *arguments]
+        launcher = [sys.executable, "-I", "-S", str(entry_points.ENTER_SANDBOX.file), json.dumps(rules)]
+        return [*launcher, sys.executable, "-s", *arguments]
 
     def run_on(self, command: Sequence[str], path: str) -> str:
         """Run `rm` or `du` as root on a path in the team's files, without following links. Return the output."""

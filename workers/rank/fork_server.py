@@ -19,6 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+from workers.common import entry_points
 from workers.common.collector import freeze_imports
 from workers.common.wire.devices import NO_ACCELERATORS
 from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
@@ -126,7 +127,8 @@ class ForkServer:
         if not self._can_fork:
             os.set_inheritable(channel, True)
             os.execv(sys.executable, [sys.executable, "-m", self._kind.entry, str(channel)])
-        set_process_title("host" if self._kind.entry.endswith("host") else "rank", request.mark, request.host)
+        role = "host" if self._kind.entry == entry_points.TEAM_HOST.module else "rank"
+        set_process_title(role, request.mark, request.host)
         sys.path[0] = request.folder
         importlib.import_module(self._kind.entry).run_and_exit(channel)
         raise AssertionError("the rank entry point must not return")

@@ -7,13 +7,14 @@ import importlib
 import inspect
 from contextlib import suppress
 
+from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.compute.internals import memory_pool, scalar_leak, thread_pools
 from workers.compute.internals.branch_threads import can_join_threads
 from workers.compute.internals.guards import THREAD_POOLS
 from workers.compute.internals.linking import list_regions, list_slots
 
-OPTIONAL_MODULES = "workers.rank.preparation.blocks", "asttokens.mark_tokens"
+OPTIONAL_MODULES = entry_points.BLOCK_PREPARATION.module, "asttokens.mark_tokens"
 REBOUND_IMPORTS: tuple[tuple[str | tuple[str, ...], bytes], ...] = (
     *thread_pools.CORE_COUNT_SYMBOLS.items(),
     (thread_pools.ONEDNN, thread_pools.ACTIVATE_POOL),

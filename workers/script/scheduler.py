@@ -20,11 +20,10 @@ from concurrent.futures import Future
 
 import psutil
 
+from workers.common import entry_points
 from workers.common.messages.reason import Reason
-from workers.compute.loading.user_modules import ROOT
 from workers.compute.script.errors import RendezvousFailed
 
-ENTRY = ROOT / "workers/compute/script/scheduler_main.py"
 POLL_SECONDS = 0.05
 WATCHDOG = 'read -r _; echo "$0" >&2; kill -KILL "$PPID"'
 """A shell program that waits for the end of its input, then prints a message and kills its parent."""
@@ -45,7 +44,7 @@ class SchedulerProcess:
         self._process = started.result()
 
     def _supervise(self, started: "Future[subprocess.Popen[bytes]]", lifeline: int) -> None:
-        command = [sys.executable, "-P", str(ENTRY), str(os.getpid())]
+        command = [sys.executable, "-P", str(entry_points.SCRIPT_SCHEDULER.file), str(os.getpid())]
         try:
             process = subprocess.Popen(command, env=self._environment, stdin=subprocess.DEVNULL, pass_fds=[lifeline])
         except OSError as error:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
+from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
@@ -39,7 +39,7 @@ class TemplateSandbox:
         self._has_observations = "observation" in source and "metadata" in source and "tool_calls" not in source
         """Whether the template has GLM-4-0414's own form of tool calls and their results."""
         self._process = subprocess.Popen(
-            [sys.executable, "-P", Path(__file__).with_name("render_process.py")],
+            [sys.executable, "-P", entry_points.TEMPLATE_RENDERER.file],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=os.environ | {"PYTHONHASHSEED": "0", "TZ": "UTC"},

@@ -20,6 +20,7 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
+from workers.common import entry_points
 from workers.common.errors import WorkerError
 from workers.common.local_spec import assign_device
 from workers.common.messages.reason import Reason
@@ -122,10 +123,10 @@ def _find_obstacle(device: str, status: DeviceStatus, usage: DeviceUsage, files:
     return ""
 
 
-def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> NoReturn:
-    """Replace this process with a module of `workers.compute`, in a rank's environment on the first visible device."""
+def exec_check(kind: DeviceKind, python: str, check: entry_points.EntryPoint, *arguments: str) -> NoReturn:
+    """Replace this process with a check, in a rank's environment on the first visible device."""
     env = environment(os.environ | assign_device(kind, 0, 1, os.environ), {}, f"device-{os.getpid()}", kind)
-    command = [python, "-X", "faulthandler", "-m", f"workers.compute.{module}", *arguments]  # a crash logs its stack
+    command = [python, "-X", "faulthandler", "-m", check.module, *arguments]  # a crash logs its stack
     os.execve(python, command, env | prepare_kernel_cache(env))
 
 
@@ -146,7 +147,7 @@ def check_as_team(kind: DeviceKind, python: str) -> None:
 
 def explain_team_failure(node: NodeIsolation, kind: DeviceKind, device: str, python: str) -> str:
     """Return why a team cannot compute on a device, or "". A run without isolation tells whether that is the cause."""
-    arguments = ["-m", "workers.tools.device_check", "compute", kind, python]
+    arguments = ["-m", entry_points.DEVICE_CHECK.module, "compute", kind, python]
     failures = _list_failures(run_as_team(node, f"{TEAM}{device}", kind, device, arguments, TEAM_TIMEOUT_SECONDS))
     if not failures or ACCESS in failures:
         return failures.get(ACCESS, "")
@@ -182,18 +183,18 @@ def compute_once(kind: DeviceKind, python: str) -> NoReturn:
     if kind == "npu" and (why := explain_refused_npu(leases.DEVICES)):
         write_finding(ACCESS, False, why)
         sys.exit(1)
-    exec_check(kind, python, "checks.first_operator", kind)
+    exec_check(kind, python, entry_points.FIRST_OPERATOR_CHECK, kind)
 
 
 def main() -> None:
     """Run the step that the command line names."""
     step, device, python, *operators = sys.argv[1:]
     if step == "internals":
-        exec_check("cpu", python, "internals.selftest")
+        exec_check("cpu", python, entry_points.INTERNALS_CHECK)
     if step == "operators":
-        exec_check(cast(DeviceKind, device), python, "checks.determinism", device, *operators)
+        exec_check(cast(DeviceKind, device), python, entry_points.DETERMINISM_CHECK, device, *operators)
     if step == "speed":
-        exec_check(cast(DeviceKind, device), python, "checks.speed", *operators)
+        exec_check(cast(DeviceKind, device), python, entry_points.SPEED_CHECK, *operators)
     if step == "compute":
         compute_once(cast(DeviceKind, device), python)
     if step == "team":

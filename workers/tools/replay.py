@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common import entry_points
 from workers.common.jobfolder.bundle import unpack
 from workers.common.local_spec import LocalFailed, assign_device, read_secrets, validate, work_of
 from workers.common.storage.folder import FolderStorage
@@ -42,7 +43,7 @@ def replay_archive(archive: Path, on_report: Told, *, debugs: bool) -> Json:
     outer = os.environ | assign_device(work.device, 0, work.device_share, os.environ)
     env = environment(outer | {FOLDER_VARIABLE: str(find_cache_root())}, work.environment, "replay", work.device)
     host_end, rank_end = socket.socketpair()
-    command = [local_python(spec, code, scratch), "-m", "workers.rank.rank_main", str(rank_end.fileno())]
+    command = [local_python(spec, code, scratch), "-m", entry_points.PROGRAM_RANK.module, str(rank_end.fileno())]
     # The rank exits when its channel closes. Its output must not mix with a JSON report.
     with subprocess.Popen(command, cwd=scratch, env=env, pass_fds=[rank_end.fileno()], stdout=sys.stderr), host_end:
         rank_end.close()

@@ -11,13 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from workers.common import entry_points
 from workers.common.wire.forks import Kind
 from workers.common.wire.frames import read_frame
 from workers.host.forking import ForkServers
 from workers.host.team_host import TeamHost
 from workers.rank.fork_server import ForkServer, load
 
-HOST = Kind("workers.tools.team_host", "workers.tools.team_host")
+HOST = Kind(entry_points.TEAM_HOST.module, entry_points.TEAM_HOST.module)
 
 
 def run_and_exit(channel_number: int) -> NoReturn:

@@ -19,6 +19,7 @@ from api.client import Client
 from api.doctor.report import STATES, Report, Result, to_chinese
 from service.clock import utc_now
 from service.install.commands import service_environment
+from workers.common import entry_points
 from workers.common.jobfolder.names import did_you_mean
 from workers.common.messages.reason import Reason
 
@@ -58,7 +59,7 @@ def doctor(  # noqa: PLR0913, PLR0917 - options
 
 def _diagnose_installation() -> bool:
     settings = load_home_settings(allows_launch=True)
-    argv = [sys.executable, "-P", "-m", "service", "doctor", "--home", str(settings.home)]
+    argv = [sys.executable, "-P", "-m", entry_points.SERVICE.module, "doctor", "--home", str(settings.home)]
     process = subprocess.run(argv, env=service_environment(settings), capture_output=True, text=True, check=False)
     results = [Result(*json.loads(line)) for line in process.stdout.splitlines()]
     if process.returncode and all(result.passed is not False for result in results):

@@ -19,6 +19,7 @@ from api.cli.shell import app
 from api.credentials import TOKEN, URL
 from service.install.commands import build_python_path
 from service.settings import Settings, read_token, write_private
+from workers.common import entry_points
 from workers.common.jobfolder.data_files import open_sources, parse_data_field
 from workers.common.jobfolder.jobfile import read_spec, spec_from_command
 from workers.common.jobfolder.packing import walk_folder
@@ -127,7 +128,7 @@ def _list_uploads(command: str, parameters: Mapping[str, Any], home: Path) -> It
 def submit_command(words: Sequence[str], settings: Settings) -> str | None:
     """Run the command against the head's API. Return the job's id, or None once the command has printed its error."""
     detach = () if words[0] in ("submit", "clone") else ("--detach",)
-    command = [sys.executable, "-P", "-m", "api.cli", words[0], "--json", *detach, *words[1:]]
+    command = [sys.executable, "-P", "-m", entry_points.CLI.module, words[0], "--json", *detach, *words[1:]]
     variables = {URL: settings.url, TOKEN: read_token(settings.home, "operator"), "PYTHONPATH": build_python_path()}
     done = subprocess.run(command, env=os.environ | variables, stdout=subprocess.PIPE, check=False)
     return None if done.returncode else str(json.loads(done.stdout)["id"])

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common import entry_points
+
 SOCKET = "socket"
 """The listening socket in a fork server's directory."""
 CORRUPTION_FILE = ".muster-corrupt"
@@ -39,8 +41,8 @@ class Kind(msgspec.Struct, frozen=True):
     """The module to preload before forking. If empty, each rank starts in a new interpreter."""
 
 
-PROGRAM = Kind("workers.rank.rank_main", "workers.rank.session")
-SCRIPT = Kind("workers.script.rank", "workers.script.rank")
+PROGRAM = Kind(entry_points.PROGRAM_RANK.module, entry_points.RANK_SESSION.module)
+SCRIPT = Kind(entry_points.SCRIPT_RANK.module, entry_points.SCRIPT_RANK.module)
 
 
 class Fork(msgspec.Struct, frozen=True):

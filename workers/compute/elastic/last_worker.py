@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.protocol import Work
@@ -50,12 +51,13 @@ class LastWorker:
     def _start(self, original: Path | None, timeout: float) -> WorkerSummary | str:
         """Return the summary, or why there is none."""
         request = pickle.dumps((self._run, self._work, original))
+        command = [sys.executable, "-m", entry_points.LAST_WORKER.module]
         with tempfile.TemporaryDirectory(prefix="last-", dir=self._folder, ignore_cleanup_errors=True) as folder:
             answer = Path(folder, "answer")
             with Path(folder, "log").open("wb") as log:
                 options = {"cwd": folder, "env": self._environment, "stdout": log, "stderr": log, "timeout": timeout}
                 try:
-                    status = subprocess.run([sys.executable, "-m", __name__], input=request, check=False, **options)  # type: ignore[call-overload]
+                    status = subprocess.run(command, input=request, check=False, **options)  # type: ignore[call-overload]
                     why = Reason.of("elastic_last_exit", status=status.returncode)
                 except subprocess.TimeoutExpired:
                     why = Reason.of("elastic_last_timeout", seconds=round(timeout))

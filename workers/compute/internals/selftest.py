@@ -22,7 +22,7 @@ class Feature:
     names: Mapping[str, str] = field(default_factory=dict)
     """Attributes that must exist, by their owner within `mindspore`: a module, or `module:Class` for an instance."""
     probes: Mapping[str, str] = field(default_factory=dict)
-    """By interface, a function of this package and its arguments. It returns whether the interface behaves."""
+    """By interface, a `module:function` and its arguments. It returns whether the interface behaves."""
     is_required: bool = True
     """False if jobs run without it, with the same results."""
 
@@ -31,8 +31,10 @@ FEATURES = (
     Feature(
         "identical results on any number of cores",
         probes={
-            "libmindspore: std::thread::hardware_concurrency": "thread_pools:rebind_core_count libmindspore",
-            "libdnnl: get_max_threads_to_use": "thread_pools:rebind_core_count libdnnl",
+            "libmindspore: std::thread::hardware_concurrency": (
+                "workers.compute.internals.thread_pools:rebind_core_count libmindspore"
+            ),
+            "libdnnl: get_max_threads_to_use": "workers.compute.internals.thread_pools:rebind_core_count libdnnl",
         },
     ),
     Feature(
@@ -44,7 +46,11 @@ FEATURES = (
             ".ops.function.random_func": "_set_prim_op_user_data",
             ".train.anf_ir_pb2": "ModelProto",
         },
-        {"graph._parse or _extends.parse: convert_object_map, and MindIR export": "compiler:probe_export"},
+        {
+            "graph._parse or _extends.parse: convert_object_map, and MindIR export": (
+                "workers.compute.internals.compiler:probe_export"
+            )
+        },
     ),
     Feature("the conformance check", {".nn:Cell": "has_bprop _backward_hook _backward_pre_hook"}),
     Feature("falling back from a fused kernel", {".nn.cell": "_pynative_executor.clear_res"}),
@@ -80,14 +86,14 @@ FEATURES = (
         {
             "": "Tensor._data_ptr Parameter._get_base_class Parameter._get_parameter_new_args",
         },
-        {"Parameter: lazy allocation": "deferral:probe_deferral"},
+        {"Parameter: lazy allocation": "workers.compute.internals.deferral:probe_deferral"},
     ),
     Feature(
         "refusing random operators in uncompiled code",
         {
             "": "ops.primitive._run_op Generator._step",
         },
-        {"_run_op: operator calls": "runtime:probe_refusal"},
+        {"_run_op: operator calls": "workers.compute.internals.runtime:probe_refusal"},
     ),
     Feature(
         "`execution: blocks` and `eager`",
@@ -102,9 +108,13 @@ FEATURES = (
             _lazy_backward_hook _shard_fn""",
         },
         {
-            "run_backward, _unique_id and _sequence_nr: gradients": "autograd:probe_gradients",
-            "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
-            "get_parse_method_of_class: repeated calls of a cell with bprop": "autograd:probe_parser",
+            "run_backward, _unique_id and _sequence_nr: gradients": (
+                "workers.compute.internals.autograd:probe_gradients"
+            ),
+            "_JitExecutor and its _graph_executor: compiled blocks": "workers.compute.internals.autograd:probe_graph",
+            "get_parse_method_of_class: repeated calls of a cell with bprop": (
+                "workers.compute.internals.autograd:probe_parser"
+            ),
         },
     ),
     Feature(
@@ -115,7 +125,7 @@ FEATURES = (
             ".ops.auto_generate": "Contiguous",
             ".ops.auto_generate.pyboost_inner_prim": "concat_impl meshgrid_impl stack_ext_impl",
         },
-        {"_DispatchGuardStack: operator dispatch": "dispatch:probe_dispatch"},
+        {"_DispatchGuardStack: operator dispatch": "workers.compute.internals.dispatch:probe_dispatch"},
     ),
     Feature(
         "starting a script",
@@ -139,7 +149,11 @@ FEATURES = (
             ".common.seed": "_KERNEL_SEED",
             "._c_expression": "GraphExecutor_.get_instance GraphExecutor_.get_params GraphExecutor_.has_compiled",
         },
-        {"_JitExecutor or _MindsporeFunctionExecutor, and its _create_time: jit calls": "graph_cache:probe_lookup"},
+        {
+            "_JitExecutor or _MindsporeFunctionExecutor, and its _create_time: jit calls": (
+                "workers.compute.internals.graph_cache:probe_lookup"
+            )
+        },
     ),
     Feature(
         "elastic scripts",
@@ -161,21 +175,25 @@ FEATURES = (
         },
         {
             "SummaryCollector: _first_step, _has_saved_graph, _has_saved_custom_data, _tensor_collect_range and "
-            "_model_params_file_map": "summaries:probe_collector",
-            "the iterators of mindspore.dataset: _Iterator__index": "iterators:probe_count",
+            "_model_params_file_map": "workers.compute.internals.summaries:probe_collector",
+            "the iterators of mindspore.dataset: _Iterator__index": "workers.compute.internals.iterators:probe_count",
         },
     ),
     Feature(
         "the fast rendezvous of scripts",
         {".communication.management": "_init_cluster_with_store"},
         {
-            "TCPStore: an audited release": "communication:supports_store",
+            "TCPStore: an audited release": "workers.compute.internals.communication:supports_store",
         },
         is_required=False,
     ),
     Feature(
         "avoiding an abort after a failed compilation",
-        probes={"libmindspore_frontend: ClearThreadLocal and ClearContext": "branch_threads:can_join_threads"},
+        probes={
+            "libmindspore_frontend: ClearThreadLocal and ClearContext": (
+                "workers.compute.internals.branch_threads:can_join_threads"
+            )
+        },
         is_required=False,
     ),
     Feature("transfers through HCCL", {"": "Tensor.data_ptr runtime.Stream.device_stream"}, is_required=False),
@@ -184,38 +202,46 @@ FEATURES = (
         "single-threaded operator dispatch",
         {"._c_expression": "disable_multi_thread"},
         {
-            "libdnnl: activate_threadpool": "thread_pools:run_kernels_inline",
+            "libdnnl: activate_threadpool": "workers.compute.internals.thread_pools:run_kernels_inline",
         },
         is_required=False,
     ),
     Feature(
         "measuring activation memory on CPUs",
         probes={
-            "libmindspore_cpu: CPUMemoryPool in an audited release": "memory_pool:probe_pool",
+            "libmindspore_cpu: CPUMemoryPool in an audited release": (
+                "workers.compute.internals.memory_pool:probe_pool"
+            ),
         },
         is_required=False,
     ),
     Feature(
         "aligned tensors on CPUs",
-        probes={"libmindspore_cpu: malloc in an audited release": "memory_pool:align_pool"},
+        probes={"libmindspore_cpu: malloc in an audited release": "workers.compute.internals.memory_pool:align_pool"},
         is_required=False,
     ),
     Feature(
         "the fix for leaked scalar arguments",
         probes={
-            "libmindspore_core: SetDevicePtrDeleter in an audited release": "scalar_leak:patch_scalar_leak",
+            "libmindspore_core: SetDevicePtrDeleter in an audited release": (
+                "workers.compute.internals.scalar_leak:patch_scalar_leak"
+            ),
         },
         is_required=False,
     ),
     Feature(
         "ctx.GroupedLinear's faster CPU kernel",
-        probes={"libdnnl: the matmul primitive in an audited release": "matmul_kernel:probe_primitive"},
+        probes={
+            "libdnnl: the matmul primitive in an audited release": (
+                "workers.compute.internals.matmul_kernel:probe_primitive"
+            )
+        },
         is_required=False,
     ),
     Feature("faster repeated calls of a graph", {".nn.cell": "_DEFAULT_JIT_CONFIG"}, is_required=False),
     Feature(
         "ctx.AdamW's faster CPU kernel",
-        probes={"libnnacl: AdamFp32 in an audited release": "adam_kernel:load_kernel"},
+        probes={"libnnacl: AdamFp32 in an audited release": "workers.compute.internals.adam_kernel:load_kernel"},
         is_required=False,
     ),
 )
@@ -263,7 +289,7 @@ def _look_up(owner: str, name: str) -> bool:
 
 
 def _call_probe(function: str, *arguments: str) -> bool:
-    return bool(resolve_name(f"{__package__}.{function}")(*arguments))
+    return bool(resolve_name(function)(*arguments))
 
 
 def main() -> None:

@@ -13,16 +13,15 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
+from workers.common import entry_points
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.rollouts.rewards.child import REPLY_PREFIX, SIGNAL_BASE
 
 Json = dict[str, Any]
 Poll = Callable[[], None]
-FOLDER = Path(__file__).parent
 MAX_PROCESSES = 4
 """Each repeats the imports, which may load a model, and calls that spin take CPU time from the others."""
 STALL_FRACTION = 1 / 16
@@ -43,7 +42,7 @@ class Child:
     """A running child.py. A thread uses the pipes, because either may block."""
 
     def __init__(self, environment: Mapping[str, str] | None) -> None:
-        command = [sys.executable, "-u", str(FOLDER / "child.py")]
+        command = [sys.executable, "-u", str(entry_points.REWARD_PROCESS.file)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[bytes] = queue.SimpleQueue()

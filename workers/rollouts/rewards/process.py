@@ -13,11 +13,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.rewards import RewardRequest, RewardSource, Scores
 from workers.rollouts.rewards.answers import build_built_in_arguments
-from workers.rollouts.rewards.pool import FOLDER, CallFailed, Child, Json, Poll, Pool
+from workers.rollouts.rewards.pool import CallFailed, Child, Json, Poll, Pool
 
 BUILT_IN = ("exact", "math", "format")
 """Each is the function `score_NAME` of built_in.py."""
@@ -208,7 +209,7 @@ def locate_function(source: RewardSource) -> tuple[Path, str]:
         return source.file.absolute(), source.function
     if source.function not in BUILT_IN:
         raise ProgramError(Reason.of("reward_unknown", name=source.function, names=", ".join(BUILT_IN)))
-    return FOLDER / "built_in.py", f"score_{source.function}"
+    return entry_points.BUILT_IN_REWARDS.file, f"score_{source.function}"
 
 
 def build_arguments(request: RewardRequest, part: range) -> dict[str, list[Any]]:

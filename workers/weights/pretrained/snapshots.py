@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from workers.common import entry_points
 from workers.common.errors import HubUnavailable, ProgramError
 from workers.common.jobfolder.bundle import BundleError, check_name
 from workers.common.messages.reason import Reason, abridge
@@ -267,7 +268,7 @@ def _run_client(access: HubAccess, arguments: Sequence[str], poll: Callable[[], 
     # The job's own variables must not override the operator's. MUSTER_* marks the process for cleanup.
     kept = {name: value for name, value in os.environ.items() if name.startswith(("MUSTER_", "LD_LIBRARY_PATH"))}
     located = {"HF_ENDPOINT": access.endpoint, "HF_HUB_CACHE": str(access.cache)}
-    command = [access.python or sys.executable, "-P", str(Path(__file__).with_name("hub_client.py")), *arguments]
+    command = [access.python or sys.executable, "-P", str(entry_points.HUB_CLIENT.file), *arguments]
     environ = kept | access.variables | access.mirror_variables | located | FIXED_VARIABLES
     with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
