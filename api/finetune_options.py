@@ -1,6 +1,6 @@
 """The options of fine-tuning and pretraining, from which the CLI flags, REST fields and web forms are generated.
 
-The recipe's settings.py declares the program's options. This module adds those that set fields of the job spec.
+The recipe's `Params` declares the program's options. This module adds those that set fields of the job spec.
 """
 
 from collections.abc import Sequence

@@ -17,7 +17,8 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.rewards import RewardRequest, RewardSource
-from workers.recipes.finetune.settings import Params, name_rewards, read_params, split_reward
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params, name_rewards, split_reward
 from workers.rollouts.rewards.answers import GRADERS
 from workers.rollouts.rewards.child import find_top_package
 from workers.rollouts.rewards.process import RewardProcess

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from workers.common.jobfolder.jobfile import decode_text
-from workers.recipes.finetune.settings import SYSTEM_FILE
+from workers.recipes.finetune.option_groups.data import SYSTEM_FILE
 
 
 def read_template(template: str) -> str:

@@ -38,7 +38,8 @@ from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.blending import Quotas, create_blend, find_change
 from workers.numerics.lr_schedule import DECAYING, RemainingSchedule, Schedule, count_cooldown_steps, count_warmup_steps
-from workers.recipes.finetune.settings import Params, read_params
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params
 
 MAX_LISTED_STEPS = 5
 MAX_PLAIN_COOLDOWN = 100_000

@@ -15,7 +15,7 @@ from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import Checkpoint, frozen_folder, is_kept_step
 from workers.numerics.lr_schedule import count_cooldown_steps
 from workers.recipes.finetune.options import PRETRAIN
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 KEPT_CHECKPOINTS = 5
 MIN_KEPT_STEPS = 100

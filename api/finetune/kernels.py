@@ -10,7 +10,7 @@ from api.finetune.request import Json, read_fields
 from service.control.state.features import can_use_kernels
 from workers.common.messages.reason import Reason
 from workers.common.release import parse_release
-from workers.recipes.finetune.settings import KERNEL_VERSION
+from workers.recipes.finetune.option_groups.training import KERNEL_VERSION
 
 FIRST_RELEASE = "0.6.0"
 """The first release whose nodes have KERNEL_VERSION and padding-free micro-batches."""

@@ -16,7 +16,8 @@ from service.planning.spread import count_cache_bytes, count_startup_bytes
 from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
-from workers.recipes.finetune.settings import Params, read_params
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params
 
 WEIGHT_BYTES = 4
 HALF_BYTES = 2

@@ -8,7 +8,8 @@ from dataclasses import replace
 from service.planning.spread import ADAM, GRADIENT, MASTER_WEIGHT, WEIGHT, Cut, Runtime, Spread, activation_bytes, needs
 from service.planning.transformer import Transformer
 from workers.common.spec.model import JobFields
-from workers.recipes.finetune.settings import LOSS_CHUNK_SIZE, Params
+from workers.recipes.finetune.components import LOSS_CHUNK_SIZE
+from workers.recipes.finetune.settings import Params
 
 PACK_LENGTH = 4096
 EXPERT_PACK_LENGTH = 8192

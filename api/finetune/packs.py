@@ -16,7 +16,7 @@ from workers.common.jobfolder.aliases import GLOBAL_BATCH
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.recipes.finetune.options import FINETUNE, drop_nulls
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 STORED_PARAMS = ("padding_free", "pack_length")
 MIN_PACK_LENGTH = 1024

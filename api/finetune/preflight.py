@@ -20,7 +20,8 @@ from workers.data.rollouts import check_groups, choose_batch_size
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives import select_objective
-from workers.recipes.finetune.settings import Params, read_params, require_context
+from workers.recipes.finetune.parsing import read_params, require_context
+from workers.recipes.finetune.settings import Params
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.prompts import describe_prompts, read_evaluation_prompts
 from workers.text.templates import is_template_file

@@ -43,7 +43,8 @@ from workers.common.spec.secret_names import parse_names
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import check_weighted_names
 from workers.recipes.finetune.options import PRETRAIN
-from workers.recipes.finetune.settings import Params, read_params
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params
 from workers.tokens.locations import PUBLIC_VARIABLE
 
 Weights = dict[str, float | str] | str

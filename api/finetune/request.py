@@ -33,7 +33,8 @@ from workers.common.spec.validation import PLACEHOLDERS, SpecDraft
 from workers.recipes.finetune.objectives import OBJECTIVES
 from workers.recipes.finetune.objectives.objective import Objective
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option, drop_nulls
-from workers.recipes.finetune.settings import Params, read_params, split_reward
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params, split_reward
 
 Json = dict[str, Any]
 MAX_OVERRIDE_CHARACTERS = 8192

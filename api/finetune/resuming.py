@@ -11,9 +11,11 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.lr_schedule import RemainingSchedule, Schedule
+from workers.recipes.finetune.components import select_schedule_options
 from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, drop_nulls, list_options
-from workers.recipes.finetune.settings import Params, read_params, select_schedule_options
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import Params
 
 FIXED = {
     command: (

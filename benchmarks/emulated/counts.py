@@ -16,7 +16,7 @@ from benchmarks.recipe_jobs import LORA_RANK, preview_job, write_records
 from workers.common.local_spec import validate
 from workers.common.spec.model import JobFields
 from workers.recipes.finetune.objectives import select_objective
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.text.dataset import TextOptions, preview
 
 CHAT_LENGTHS = range(64, 193)

@@ -28,7 +28,7 @@ from benchmarks.scoreboard.model import Request, Result
 from benchmarks.service import Service, run_cli, running
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.text.packing import select_training, select_validation
 
 CHATS = FOLDER / "chats.jsonl"

@@ -21,7 +21,7 @@ from tests.real_texts import read_summaries
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 from workers.recipes.finetune import FOLDER
-from workers.recipes.finetune.settings import KERNEL_VERSION
+from workers.recipes.finetune.option_groups.training import KERNEL_VERSION
 
 SIZES = 1000, 2000
 HELD_OUT = 300

@@ -12,7 +12,7 @@ from tests.real_texts import write_tokens
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 from workers.recipes.finetune import FOLDER
-from workers.recipes.finetune.settings import SCRATCH_LEARNING_RATE
+from workers.recipes.finetune.option_groups.training import SCRATCH_LEARNING_RATE
 
 VOCAB_SIZE = 4096
 CONFIG = {"model_type": "qwen3", "hidden_size": 64, "intermediate_size": 192, "num_hidden_layers": 12}

@@ -23,7 +23,7 @@ from tests.s3_server import BUCKET, FaultProxy, S3Server
 from workers.local import run_local
 from workers.numerics.permutation import Permutation
 from workers.recipes.finetune import FOLDER
-from workers.recipes.finetune.settings import KERNEL_VERSION
+from workers.recipes.finetune.option_groups.training import KERNEL_VERSION
 from workers.tokens.locations import open_location
 from workers.tokens.megatron import MegatronWriter
 

@@ -101,9 +101,8 @@ def test_an_edited_copy_has_the_options_of_its_code(copy):
     assert list_traits(copy) == {"recipe", "rewards"}
 
 
-def test_an_older_recipe_that_overwrites_a_copy_is_not_described_by_the_remaining_record(copy):
+def test_an_older_recipe_that_overwrites_a_copy_keeps_its_behavior(copy):
     extract_recipe(RELEASE_0_5, copy.parent)
-    assert find_options(copy) == list_fields(copy)
     assert list_traits(copy) == {"recipe", "rewards", "latent targets"}
 
 

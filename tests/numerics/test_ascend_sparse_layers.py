@@ -35,7 +35,7 @@ from workers.recipes.finetune.models.backends.ascend_delta_rule import CHUNK_SIZ
 from workers.recipes.finetune.models.delta_net import create_delta_net
 from workers.recipes.finetune.models.experts import MixtureOfExperts, mark_tokens
 from workers.recipes.finetune.models.scope import Scope
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 pytestmark = pytest.mark.mindspore
 

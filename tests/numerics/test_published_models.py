@@ -22,7 +22,7 @@ from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
 from workers.recipes.finetune import FOLDER as RECIPE
 from workers.recipes.finetune.objectives import select_objective
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.text.dataset import TextOptions, load_dataset
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files

@@ -75,7 +75,7 @@ def extended(tmp_path_factory):
     for package, name, source in (("models", "my_llama", family), ("objectives", "chosen", objective)):
         (recipe / package / f"{name}.py").write_text(source, "utf-8")
         insert_after(recipe / package / "__init__.py", "MODULES = (", f'"{name}",')
-    insert_after(recipe / "settings.py", "    data: Sequence[str] = ()\n", textwrap.indent(option, "    "))
+    insert_after(recipe / "option_groups/training.py", "    ] = 0.999\n", textwrap.indent(option, "    "))
 
     write_model(work / "variant", model_type="my_llama", architectures=["MyLlamaForCausalLM"], sliding_window=None)
     for name, answers in (("chats", {"completion": "yes"}), ("preferences", {"chosen": "good", "rejected": "bad"})):

@@ -8,7 +8,7 @@ import pytest
 
 from workers.common.storage.folder import FolderStorage
 from workers.recipes.finetune import FOLDER as PROGRAM
-from workers.recipes.finetune import models, settings
+from workers.recipes.finetune import components, models, parsing
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import drop_unused_theta, load_metadata, resolve_metadata
 
@@ -17,7 +17,7 @@ CONFIG |= {"num_hidden_layers": 2, "num_attention_heads": 4}
 
 
 def read_params(**params):
-    return settings.read_params({"model": "a/b", "data": "chats.jsonl"} | params)
+    return parsing.read_params({"model": "a/b", "data": "chats.jsonl"} | params)
 
 
 def read_config(changes, **params):
@@ -77,7 +77,7 @@ def test_invalid_parameter_is_refused_by_name(params):
 
 
 def read_pretraining(**params):
-    return settings.read_params(
+    return parsing.read_params(
         {"objective": "pretrain", "config": CONFIG, "sources": {"a": "/a", "b": ["/b"]}} | params
     )
 
@@ -349,7 +349,7 @@ def test_overrides_of_a_multimodal_model_go_to_its_language_model(rope):
 def test_large_logits_and_large_frozen_heads_are_chunked(params, rows, length, is_chunked):
     ctx = SimpleNamespace(VocabCrossEntropy=lambda head, reduction, chunk_size: bool(chunk_size))
     head = [SimpleNamespace(shape=(rows, 576), size=rows * 576)]
-    assert settings.create_loss(ctx, read_params(**params), head, [length]) == is_chunked
+    assert components.create_loss(ctx, read_params(**params), head, [length]) == is_chunked
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,8 @@ from tests.token_sources import write_source
 from workers.common.errors import ProgramError
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.models.flops import count_flops_per_token
+from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.pretraining import describe_new_model
-from workers.recipes.finetune.settings import read_params
 from workers.tokens.catalog import read_catalog
 from workers.tokens.locations import open_location
 from workers.tokens.vocabulary import Source, Vocabulary, match_tokenizer

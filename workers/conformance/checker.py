@@ -37,7 +37,8 @@ from workers.conformance.script_recorder import ScriptRecorder
 from workers.data.digests import code_digest
 from workers.numerics.records import StepRecords
 from workers.recipes import finetune
-from workers.recipes.finetune.settings import ON_POLICY, read_params, split_reward
+from workers.recipes.finetune.parsing import read_params
+from workers.recipes.finetune.settings import ON_POLICY, split_reward
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 VERIFIED = (finetune.FOLDER, EXAMPLES / "bert", EXAMPLES / "resnet")

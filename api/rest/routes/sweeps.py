@@ -31,7 +31,7 @@ from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import SpecDraft
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.options import OptionError
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 router = APIRouter()
 MAX_TRIAL_WARNINGS = 5

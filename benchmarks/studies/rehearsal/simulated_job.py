@@ -30,7 +30,7 @@ from workers.data.mixture import Mixture
 from workers.data.stream import StreamSampling
 from workers.numerics.anomalies import History
 from workers.rank.progress_metrics import ProgressMetrics, is_source_step
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.weights.index import Origin
 
 STEP_SECONDS = 9

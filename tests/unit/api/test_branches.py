@@ -19,7 +19,8 @@ from workers.numerics.blending import create_blend
 from workers.numerics.lr_schedule import Schedule
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune import FOLDER
-from workers.recipes.finetune.settings import read_params, select_schedule_options
+from workers.recipes.finetune.components import select_schedule_options
+from workers.recipes.finetune.parsing import read_params
 
 muster = test_everyday_commands.muster
 BATCH = 32
@@ -245,9 +246,9 @@ def test_overrides_keep_the_batch_size_and_are_named_if_they_change_the_weights(
 
 
 def test_a_branch_keeps_the_stored_recipe_and_is_refused_an_option_that_it_lacks(bench, tmp_path):
-    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "settings.py"
+    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "option_groups/training.py"
     settings.write_text(settings.read_text("utf-8").replace("z_loss", "unknown"), "utf-8")
-    digest, code = packing.pack(settings.parent)
+    digest, code = packing.pack(tmp_path / "recipe")
     bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
     save(bench, job := bench.submit(bundle=digest, params=PARAMS, steps=1000).json()["id"], 400)
     assert branch(bench, job, overrides=["params.weight_decay=0"])["spec"]["bundle"] == digest
@@ -257,9 +258,9 @@ def test_a_branch_keeps_the_stored_recipe_and_is_refused_an_option_that_it_lacks
 
 
 def test_a_branch_of_an_earlier_recipe_can_turn_off_the_check_of_its_sources(bench, tmp_path, checked):
-    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "settings.py"
+    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "option_groups/data.py"
     settings.write_text(settings.read_text("utf-8").replace("check_tokens", "unknown"), "utf-8")
-    digest, code = packing.pack(settings.parent)
+    digest, code = packing.pack(tmp_path / "recipe")
     bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
     save(bench, old := bench.submit(bundle=digest, params=PARAMS, steps=1000).json()["id"], 400)
     body = {"sources": ["math=/data/math"], "weights": "math=1", "overrides": ["params.check_tokens=false"]}

@@ -20,7 +20,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import kinds_in
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.folder import read_trained_settings
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.text.chat_settings import ChatSettings
 from workers.text.prompts import Prompt
 from workers.text.tokenizer import Tokenizer

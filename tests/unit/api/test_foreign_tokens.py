@@ -23,8 +23,8 @@ from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
 from workers.program import Context
 from workers.rank_hooks import RankHooks
+from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.pretraining import select_strictness
-from workers.recipes.finetune.settings import read_params
 from workers.text.tokenizer import Tokenizer
 from workers.tokens.catalog import read_catalog
 from workers.tokens.dataset import load_dataset

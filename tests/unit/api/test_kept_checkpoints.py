@@ -18,7 +18,8 @@ from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import Checkpoint, select_kept
 from workers.common.wire.features import Feature
 from workers.numerics.lr_schedule import Schedule
-from workers.recipes.finetune.settings import read_params, select_schedule_options
+from workers.recipes.finetune.components import select_schedule_options
+from workers.recipes.finetune.parsing import read_params
 
 STEPS = st.integers(1, 2000) | st.integers(1, 10**7)
 LENGTHS = st.none() | st.floats(0, 0.999) | st.integers(0, 50_000)

@@ -12,7 +12,7 @@ from workers.common.jobfolder import packing
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.models.config import select_lora_targets
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 DEEPSEEK = CONFIGS["DeepSeek-V3"] | {"num_nextn_predict_layers": 0}
 DEFAULT = ("up_proj", "down_proj")

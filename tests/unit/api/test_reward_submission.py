@@ -14,7 +14,7 @@ from api.finetune_options import name_inputs
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import write_model
 from tests.unit.api.test_finetune import run_dry, sdk  # noqa: F401 - a fixture
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout' argument")]
 GRPO = "base prompts.jsonl --objective grpo"

@@ -21,8 +21,8 @@ from workers.common.storage.folder import FolderStorage
 from workers.data.mixture import create_mixture
 from workers.program import Context
 from workers.rank_hooks import RankHooks
+from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.pretraining import mix_sources, open_sources
-from workers.recipes.finetune.settings import read_params
 from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
 from workers.tokens.separation import separate_sources

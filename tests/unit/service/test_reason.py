@@ -117,8 +117,9 @@ def test_a_count_of_one_has_a_singular_noun_and_verb() -> None:
 
 
 def test_the_recipes_option_errors_are_translated() -> None:
+    recipe = ROOT / "workers/recipes/finetune"
     phrases = []
-    for path in (ROOT / "workers/recipes/finetune").glob("*.py"):
+    for path in (*recipe.glob("*.py"), *recipe.glob("option_groups/*.py")):
         for node in ast.walk(ast.parse(path.read_bytes())):
             match node:
                 case (

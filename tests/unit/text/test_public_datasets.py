@@ -10,7 +10,7 @@ import pytest
 from service.settings import ROOT
 from tests.unit.text.conftest import write_records
 from workers.recipes.finetune.objectives import select_objective
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.text.dataset import TextOptions, preview
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from workers.common.storage.folder import FolderStorage
 from workers.numerics import reward_health as health
 from workers.numerics.anomalies import History
 from workers.recipes.finetune.objectives.advantages import assess_rewards
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 
 FAILED = "failed"
 SIGNAL = np.ones(1)

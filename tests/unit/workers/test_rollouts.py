@@ -13,7 +13,7 @@ from workers.kernels.library import load_library
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives.advantages import assess_rewards
 from workers.recipes.finetune.objectives.on_policy import list_lengths
-from workers.recipes.finetune.settings import read_params
+from workers.recipes.finetune.parsing import read_params
 from workers.rollouts.decoding import decode_batch
 from workers.rollouts.sampler import Choices, KernelFunctions
 

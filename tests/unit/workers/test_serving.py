@@ -10,7 +10,8 @@ from tests.messages import has_code
 from tests.unit.test_published_configs import CONFIGS
 from workers.common.messages.reason import kinds_in
 from workers.recipes.finetune.models import read_config
-from workers.recipes.finetune.settings import MLP, Params
+from workers.recipes.finetune.option_groups.model import MLP
+from workers.recipes.finetune.settings import Params
 from workers.weights.huggingface.metadata import ModelMetadata
 from workers.weights.huggingface.serving import adapt_config, check_adapter, check_model
 

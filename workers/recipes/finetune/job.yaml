@@ -1,4 +1,4 @@
-# The program behind `muster finetune`. `Params` in settings.py lists all parameters and their defaults.
+# The program behind `muster finetune`. settings.py and option_groups/ list all parameters and their defaults.
 name: finetune
 program: program:build
 execution: blocks

@@ -7,13 +7,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from .components import create_loss
 from .models import FAMILIES, merge_config, read_config
 from .models.config import PREDICTION_LAYERS, Config
 from .models.deepseek_v3 import list_implied_fields
 from .models.family import Family
 from .objectives.objective import Model
 from .options import require, require_integer
-from .settings import Params, create_loss, label_validation
+from .settings import Params, label_validation
 
 if TYPE_CHECKING:
     from muster import Context

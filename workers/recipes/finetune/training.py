@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from . import pretraining
+from .components import create_optimizer, select_chat_settings
 from .models import expand_overrides, read_config, read_teacher_config
 from .models.backend import Backend
 from .models.backends import select_backend
@@ -20,16 +21,10 @@ from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.joining import PADDING
 from .objectives.objective import Model, Objective
+from .option_groups.training import LARGE_STEP_RATE_FACTOR
 from .options import require
-from .settings import (
-    LARGE_STEP_RATE_FACTOR,
-    Params,
-    create_optimizer,
-    derive_teacher_params,
-    read_params,
-    require_context,
-    select_chat_settings,
-)
+from .parsing import read_params, require_context
+from .settings import Params, derive_teacher_params
 
 if TYPE_CHECKING:
     from muster import Context

@@ -4,8 +4,9 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ..option_groups.training import BIAS_UPDATE_RATE, MTP_LOSS_WEIGHT
 from ..options import require, require_choice, require_integer
-from ..settings import BIAS_UPDATE_RATE, MTP_LOSS_WEIGHT, Params
+from ..settings import Params
 
 # The values in `layer_types`.
 FULL = "full_attention"

@@ -5,7 +5,7 @@ from typing import Any
 
 from mindspore import Parameter, Tensor, nn, ops
 
-from ..settings import is_long_context
+from ..components import is_long_context
 from .delta_net import create_delta_net
 from .experts import MixtureOfExperts
 from .latent_attention import LatentAttention

@@ -4,8 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+from ..option_groups.model import ATTENTION, FUSED_MLP, MLP, PROJECTIONS
 from ..options import drop_nulls, read_number, require, require_choice, require_integer
-from ..settings import ATTENTION, FUSED_MLP, MLP, PROJECTIONS, Params
+from ..settings import Params
 from .config import (
     PREDICTION_LAYERS,
     Config,

@@ -2,8 +2,9 @@
 
 from typing import TYPE_CHECKING, Any
 
+from ..components import create_loss, select_data_options
 from ..options import require
-from ..settings import Params, create_loss, select_data_options
+from ..settings import Params
 from .objective import Model, Objective
 from .sft import describe_batches, list_padded_lengths
 

@@ -4,8 +4,9 @@ import math
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any
 
+from ..components import LOSS_CHUNK_SIZE, select_data_options
 from ..options import require
-from ..settings import LOSS_CHUNK_SIZE, Params, select_data_options, split_reward
+from ..settings import Params, split_reward
 from .objective import Model, Objective
 from .sft import MIN_PADDED_LENGTH, count_tokens, list_close_lengths
 

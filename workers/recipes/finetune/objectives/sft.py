@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..settings import Params, create_loss, select_data_options
+from ..components import create_loss, select_data_options
+from ..settings import Params
 from .joining import Joiner
 from .objective import Model, Objective
 

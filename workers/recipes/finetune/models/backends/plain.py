@@ -6,8 +6,9 @@ from typing import Any
 
 from mindspore import Tensor, nn, ops
 
+from ...components import is_long_context
 from ...options import require
-from ...settings import Params, is_long_context
+from ...settings import Params
 from .. import experts, long_context, sigmoid_routing
 from ..backend import Backend, Documents, HeadOperators, Projections
 from ..config import Config, ExpertsConfig
