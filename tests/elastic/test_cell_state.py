@@ -6,13 +6,16 @@ import shutil
 import pytest
 
 from tests.elastic.runs import PROJECT, read_files, read_final_weights, train_elastic, train_plain
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from workers.conformance.recordings import average_outputs
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore
 
 CELLS = '''
+import logging
+import sys
+
 
 class Penalized(TwoLosses):
     def construct(self, x, y):
@@ -102,7 +105,79 @@ class Separate(nn.Cell):
         return loss
 
 
+class Logging(Step):
+    """Logs its loss, and exits if that is not finite. It zeroes NaN gradients before the all-reduce."""
+
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        print("printed loss", loss)
+        logging.getLogger("cell").warning("logged loss %s", loss)
+        if not ops.isfinite(loss):
+            sys.exit(1)
+        self.optimizer(self.grad_reducer(tuple(each.masked_fill(ops.isnan(each), 0.0) for each in gradients)))
+        return loss
+
+
+class Raising(Step):
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        print("printed loss", loss)
+        if ops.isnan(loss + gradients[0].sum()):
+            raise ValueError("the training has diverged")
+        self.optimizer(self.grad_reducer(gradients))
+        return loss
+
+
+class ClippingOutliers(Step):
+    def construct(self, x, y):
+        loss, gradients = self.differentiate(x, y)
+        self.optimizer(self.grad_reducer((ops.clip_by_value(gradients[0], -1e4, 1e4), *gradients[1:])))
+        return loss
+
+
+class Freezing(Step):
+    def construct(self, x, y):
+        self.network.set_train(bool(self.optimizer.global_step < 3))
+        loss, gradients = self.differentiate(x, y)
+        self.network.set_train()
+        self.optimizer(gradients)
+        return loss
+
+
+class Twice(nn.Cell):
+    """Has two optimizers, and a network without `set_grad`."""
+
+    def __init__(self, network, loss, optimizer):
+        super().__init__(auto_prefix=False)
+        self.network = nn.WithLossCell(network, loss)
+        self.weights = ms.ParameterTuple(network.trainable_params())
+        self.body = nn.SGD(self.weights[:-2], 0.1)
+        self.head = nn.SGD(self.weights[-2:], 0.2)
+
+    def construct(self, x, y):
+        loss = self.network(x, y)
+        gradients = ms.grad(self.network, None, self.weights)(x, y)
+        self.body(gradients[:-2])
+        self.head(gradients[-2:])
+        return loss
+
+
+class Embedding(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.rows = nn.EmbeddingLookup(2, 3, sparse=True)
+        self.last = nn.Dense(3, 3)
+
+    def construct(self, x):
+        return self.last(self.rows((x[:, 0] > 0).astype(ms.int32)))
+
+
+NETWORKS["sparse"] = Embedding
 CELLS |= {cell.__name__: cell for cell in (Helped, Unoptimized, ClippingOutside, Separate)}
+CELLS |= {cell.__name__: cell for cell in (Logging, Raising, ClippingOutliers, Freezing, Twice)}
+CELLS["Lazy"] = lambda network, loss, _: nn.TrainOneStepCell(
+    nn.WithLossCell(network, loss), nn.LazyAdam(network.trainable_params())
+)
 CELLS["Penalized"] = lambda network, loss, optimizer: nn.TrainOneStepCell(Penalized(network, loss), optimizer)
 '''
 RECORDING = """
@@ -117,6 +192,7 @@ Path("rows.json").write_text(json.dumps(rows))
 """
 BARRIER = "ms.communication.comm_func.barrier()\n"
 TRAINING = "model.train(1, data)\n"
+WARNINGS = "elastic_filters_first", "elastic_shared_names", "elastic_forward_twice", "elastic_repeated_ids"
 
 
 def create_project(tmp_path, training=TRAINING):
@@ -147,6 +223,51 @@ def test_the_state_of_helper_objects_and_outputs_of_any_type_are_followed(tmp_pa
 @pytest.mark.sample(2, group="cell_state")
 def test_the_tensors_in_a_dict_of_the_network_are_differentiated(tmp_path):
     compare_weights(tmp_path, create_project(tmp_path), "--cell Penalized")
+
+
+def list_warnings(result):
+    texts = [*(each.name for each in result.records if each.kind == "note"), *result.reports[0].notes]
+    return {code for code in WARNINGS if any(has_code(str(text), code) for text in texts)}
+
+
+@pytest.mark.sample(1, group="cell_logs")
+@pytest.mark.parametrize(
+    ("options", "lines", "warnings"),
+    [
+        ("--mode pynative --cell Logging", ["printed loss", "logged loss"], {"elastic_filters_first"}),
+        ("--cell Raising", ["printed loss"], set()),
+    ],
+    ids=["pynative", "graph"],
+)
+def test_trials_neither_end_a_cell_that_rejects_nan_nor_reach_its_log(tmp_path, options, lines, warnings):
+    result = train_elastic(tmp_path, options, workers=2, project=create_project(tmp_path), conformance="off")
+    output = (tmp_path / "rank-0/output.log").read_text()
+    assert [*map(output.count, lines)] == [5] * len(lines)
+    assert list_warnings(result) == warnings
+
+
+@pytest.mark.sample(2, group="cell_warnings")
+@pytest.mark.parametrize(
+    ("options", "workers", "warnings"),
+    [
+        ("--cell ClippingOutliers", 2, {"elastic_filters_first"}),
+        ("--cell Twice --network batch_norm", 1, {"elastic_shared_names", "elastic_forward_twice"}),
+        ("--cell Lazy --network sparse", 1, {"elastic_repeated_ids"}),
+        ("--cell Clipping --network batch_norm", 2, set()),
+    ],
+    ids=["outliers", "twice", "sparse", "none"],
+)
+def test_a_possible_difference_from_the_plain_script_is_named(tmp_path, options, workers, warnings):
+    project = create_project(tmp_path)
+    result = train_elastic(tmp_path, f"--mode pynative {options}", workers=workers, project=project, conformance="off")
+    assert list_warnings(result) == warnings
+
+
+def test_a_cell_that_changes_the_mode_of_its_network_is_refused(tmp_path):
+    why = pattern("elastic_cell_step", step="4", why=pattern("elastic_cell_mode", name=r"\S*middle"))
+    options = "--mode pynative --cell Freezing --network batch_norm"
+    with pytest.raises(LocalFailed, match=why):
+        train_elastic(tmp_path, options, project=create_project(tmp_path), conformance="off")
 
 
 def test_the_conformance_check_compares_outputs_of_any_type():

@@ -1,5 +1,7 @@
 """The hook that gives an elastic script's training cell the losses of each step. See compute/elastic/supervision.py."""
 
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Record
 from workers.compute.engine.supervisor import StepFacts, Supervisor
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook
@@ -17,6 +19,11 @@ class SupervisionHook(Hook):
             step = rank_state.state.step + 1
             return StepFacts(step, rank_state.steps_total, rank_state.step_monitor.records)
 
+        def warn(text: Reason) -> None:
+            step = rank_state.state.step
+            rank_state.channel.record(Record("note", generation.plan.generation, step, str(text), 0.0, text.parts))
+
+        supervisor.warn = warn
         # `after_reduce` would be too late for the update by which the rank tries a non-finite gradient.
         supervisor.read_step = read_step
 

@@ -114,7 +114,7 @@ NESTED = {
     "cut.pairs": "pair",
     "does_not_join.why": "late did_not_form process_ended knows_no_layouts",
     "elastic_cell.why": "elastic_cell_(differs|fails|step|columns|other_gradients)",
-    "elastic_cell_step.why": "elastic_cell_(inputs|weights|no_call|gradients|terms|samples|state)",
+    "elastic_cell_step.why": "elastic_cell_(inputs|weights|no_call|gradients|terms|samples|state|mode)",
     "elastic_raised.where": "elastic_line",
     "export_weights_lost.why": "manifest_unreadable manifest_absent",
     "failed_again.count": "budget no_budget budget_unspent",

@@ -144,6 +144,7 @@ def _list_example_steps(sampling: Sampling) -> list[int]:
 def _list_notes(work: Work, world: World, splitter: CellSplitter) -> Iterator[Reason]:
     sizes = {"workers": work.shards, "size": work.shard_batch, "batch": work.shards * work.shard_batch}
     yield Reason.of("elastic_adopted", **sizes, steps=work.steps)
+    yield from splitter.notes
     if work.shards == 1:
         return
     own = splitter.list_collectives()

@@ -151,8 +151,8 @@ class Scratch:
 
         The last element is 0, unless the gradient was taken at other weights.
         """
-        self.communicated = self._create(np.zeros((), np.float32))
-        """The sum of all inputs of collectives."""
+        self.communicated = self._create(np.zeros(2, np.float32))
+        """The sum of all inputs of collectives, and the sum of their means, in which a small tensor counts as much."""
 
     def expect_shapes(self, shapes: Sequence[tuple[int, ...]]) -> None:
         """Accept a cell that gives the columns these shapes before it calls its network."""
@@ -347,7 +347,7 @@ class CellUpdate(nn.Optimizer):  # type: ignore[misc]
         scratch = self.scratch
         zero = ops.zeros((), ms.float32)
         ops.assign(scratch.counts, ops.zeros_like(scratch.counts))
-        ops.assign(scratch.communicated, zero)
+        ops.assign(scratch.communicated, ops.zeros_like(scratch.communicated))
         record_weights(scratch)
         means = (zero,)  # MindSpore cannot stack nothing
         for output in flatten_results(self.cell({GRADIENTS: gradients}, *scratch.columns)):

@@ -20,6 +20,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.restoring import restore_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.elastic.cells import (
+    CALLS,
     GRADIENTS,
     OTHER_WEIGHTS,
     TEST_FREQUENCY,
@@ -90,6 +91,8 @@ class Usage:
     """The positions of its outputs that depend on the batch, on single predictions, or on a call at other weights."""
     calls_again: bool
     """Whether it calls its network after it has changed the weights."""
+    calls: float
+    """The mean number of calls of its network in a step."""
 
 
 Samples = tuple[Sequence[Tensor], float]
@@ -191,13 +194,15 @@ class CellComparison:
         scratch = self._stand_in.muster_scratch
         means = []
         calls_again = bool(scratch.counts.asnumpy()[OTHER_WEIGHTS])
+        earlier_calls = int(scratch.counts.asnumpy()[CALLS])
         amplitudes = AMPLITUDES if calls_again else AMPLITUDES[-1:]  # the first step may leave the weights unchanged
         for each in reversed(samples):  # the first remain set
             scratch.set_samples(*each)
             outputs = self._run_update(1.0, mutes_hooks=True, amplitudes=amplitudes)[1]
             means.append([[leaf.asnumpy().astype(float).mean() for leaf in flatten_results(step)] for step in outputs])
         unknown = find_other_means(np.array(means[:-1]), np.array(means[-1]))
-        return Usage(tuple(sorted(unknown)), calls_again)
+        calls = (int(scratch.counts.asnumpy()[CALLS]) - earlier_calls) / (len(samples) * len(amplitudes))
+        return Usage(tuple(sorted(unknown)), calls_again, calls)
 
     def _run_own(self) -> list[list[Array]]:
         stand_in = self._stand_in

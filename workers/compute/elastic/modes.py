@@ -12,10 +12,9 @@ from mindspore import nn
 
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop
-from workers.compute.elastic.readings import list_names_in_class
+from workers.compute.elastic.mode_readers import reads_mode
 from workers.compute.elastic.training_objects import TrainingObjects
 from workers.compute.internals import training_loop
-from workers.compute.rng.dropout import HashDropout
 
 MODE_ATTRIBUTES = frozenset({"training", "phase"})
 Shapes = tuple[tuple[int, ...], ...]
@@ -73,11 +72,7 @@ class TrainingModes:
         if path not in self._cells or is_training == self._own[path][0]:
             return False
         cell = self._cells[path]
-        if isinstance(cell, nn.Dropout | HashDropout) and cell.p == 0:
-            return False
-        if getattr(cell, "use_batch_statistics", None) is not None and type(cell).__module__.startswith("mindspore."):
-            return False
-        return not MODE_ATTRIBUTES.isdisjoint(self._names) or "training" in list_names_in_class(type(cell), nn.Cell)
+        return reads_mode(cell, is_named=not MODE_ATTRIBUTES.isdisjoint(self._names))
 
     def _set_mode(self, path: str, is_training: bool, phase: str) -> None:
         if (cell := self._cells.get(path)) is not None:

@@ -2,6 +2,7 @@
 
 import inspect
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -38,10 +39,12 @@ from workers.compute.elastic.comparison import (
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
+from workers.compute.engine.silence import silencing
 from workers.compute.internals.cells import get_children, has_hooks
 from workers.compute.internals.helpers import list_helper_parameters, list_helpers
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.factory import loss_scale
+from workers.compute.optimizers.lazy_rows import find_sparse_tables, has_lazy_rows
 from workers.numerics.state import Array
 from workers.program import BufferKind, Program
 
@@ -126,6 +129,8 @@ class CellSplitter:
         self._has_forward_state = False
         """Whether a call of the network changes parameters, such as batch statistics."""
         self._refuse_communication()
+        self.notes = [*self._list_notes()]
+        """How the job differs from the plain script. `split` may add to them."""
 
     def split(self, batches: Iterator[Batch], collectives: Sequence[Collective]) -> Split:
         """Return the program, given at least two micro-batches. Raises ProgramError if it would train otherwise.
@@ -137,12 +142,23 @@ class CellSplitter:
         if not is_stock:
             self._refuse_other_inputs(first)
         outputs, buffers = self._run_network(first)
-        split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, [*batches], collectives)
+        others = [] if is_stock else [*batches]
+        with silencing():
+            split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
         """Return the collectives of the training cell."""
         return [cell for _, cell in self._cell.cells_and_names() if isinstance(cell, Collective)]
+
+    def _list_notes(self) -> Iterator[Reason]:
+        counts = Counter(item.name for item in self._cell.get_parameters())
+        # MindSpore then names each parameter by its path. Muster's paths differ, and are part of the weights' hash.
+        if shared := [name for name, count in counts.items() if count > 1]:
+            yield Reason.of("elastic_shared_names", where=self._where, names=abridge(shared))
+        tables = find_sparse_tables([self.network])
+        if lazy := [name for name in sorted(tables) if has_lazy_rows(self._cell, [name])]:
+            yield Reason.of("elastic_repeated_ids", where=self._where, names=abridge(lazy))
 
     def _locate(self, cell: nn.Cell) -> Reason | None:
         """Name the line of a cell's `construct`, unless it is MindSpore's."""
@@ -223,12 +239,16 @@ class CellSplitter:
         usage = run_uncompiled(lambda: comparison.find_usage(samples))
         if self._has_forward_state:  # the further call would change it again
             usage = replace(usage, calls_again=False)
+            is_compiled = is_graph_mode() or hasattr(type(self._cell).construct, "__wrapped__")
+            # A graph merges equal calls, and after `set_grad` the gradient reuses the first.
+            if usage.calls > 1 and not (is_compiled or self.network.requires_grad):
+                self.notes.append(Reason.of("elastic_forward_twice", where=self._where, name=type(self._cell).__name__))
         update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_results(agreement.outputs)))
         collectives = collectives if self._workers > 1 else ()
         for collective in collectives:
             collective.scratch = update.scratch
         likes = flatten_outputs(outputs)
-        rules = CellRules(self._where, agreement, likes, samples, usage, self._workers, bool(collectives))
+        rules = CellRules(self._where, agreement, self.network, likes, samples, usage, self._workers, bool(collectives))
         update.muster_supervisor = UpdateSupervisor(update, rules)
         read_ratio = _create_reader(scale, loss_scale(update))
         is_scaled = isinstance(scale, Parameter) or read_ratio() != 1

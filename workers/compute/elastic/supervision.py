@@ -4,17 +4,18 @@ In every step, the stand-in records how the cell has used it. What the cell does
 result, so a *trial* runs the update on other values, compares the state, and undoes it. See docs/decisions/scripts.md.
 """
 
-import io
+import dis
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
+from types import FunctionType
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, Tensor
+from mindspore import Parameter, Tensor, nn
 
-from workers.common.errors import ProgramError
+from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason, get_argument, kind_of
 from workers.compute.device.arrays import (
     LINK,
@@ -33,12 +34,16 @@ from workers.compute.device.transfer import write
 from workers.compute.elastic.cells import BACKWARD_PASSES, CALLS, OTHER_INPUTS, OTHER_WEIGHTS, CellUpdate
 from workers.compute.elastic.comparison import HALF_TOLERANCE, Agreement, Samples, Usage, find_other_means
 from workers.compute.elastic.gradient_hooks import muting_hooks
+from workers.compute.elastic.mode_readers import reads_mode
 from workers.compute.engine.side_effects import Snapshot, has_changed, take_snapshot
+from workers.compute.engine.silence import silencing
 from workers.compute.engine.supervisor import Run, StepFacts
+from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.eager.value_hasher import ValueHasher
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.records import StepRecords
 from workers.numerics.state import Array
+from workers.snapshot.nodes import nested_code
 
 FIRST_TRIALS = 8
 """A rank makes trials before this many of its first updates."""
@@ -47,6 +52,8 @@ TRIAL_PERIOD = 61
 SMALL = 0.01
 LARGE = 300.0
 """The elements of the trials' gradients. Any usual threshold clips the large one."""
+HUGE = SMALL * 2**48
+"""An element that any threshold clips. It has the mantissa of `SMALL`, and is therefore rounded alike."""
 EXTREME_LOSSES = -1e30, 1e30, np.nan
 CELL_ERRORS = TypeError, ValueError, AttributeError, LookupError, ArithmeticError, AssertionError
 """What a cell's own code raises, unlike a node's fault."""
@@ -58,6 +65,7 @@ class CellRules:
 
     where: Reason
     agreement: Agreement
+    network: nn.Cell
     likes: Sequence[Tensor]
     """An example of each output of the network."""
     samples: Sequence[Samples]
@@ -101,18 +109,42 @@ def find_misuse(
     return "elastic_cell_terms" if (np.abs(errors) > 1e-3 * abs(means[0])).any() else ""
 
 
-def is_affine(zero: float, small: float, large: float) -> bool:
-    """Return whether a function's values at 0, SMALL and LARGE lie on a line. An overflow shows nothing."""
+def is_affine(zero: float, small: float, large: float, element: float = LARGE) -> bool:
+    """Return whether a function's values at 0, SMALL and `element` lie on a line. An overflow shows nothing."""
     if not np.isfinite([zero, small, large]).all():
         return True
     rounding = 1e-6 * abs(zero) / SMALL
-    return bool(np.isclose((small - zero) / SMALL, (large - zero) / LARGE, rtol=HALF_TOLERANCE, atol=rounding))
+    return bool(np.isclose((small - zero) / SMALL, (large - zero) / element, rtol=HALF_TOLERANCE, atol=rounding))
+
+
+@contextmanager
+def _rejecting() -> Iterator[None]:
+    """End a trial whose values the cell rejects, by any exception or `sys.exit`, or by a branch that is refused."""
+    try:
+        yield
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - user code may raise anything
+        raise_if_fault(error)
+        if isinstance(error, WorkerError) and not isinstance(error, ProgramError):
+            raise
+        if not is_graph_mode():
+            discard_tape()
+
+
+def _may_raise(cell: nn.Cell, network: nn.Cell) -> bool:
+    """Return whether a training cell's code outside its network has a `raise` or an `assert` statement."""
+    hasher = ValueHasher(set(map(id, cell.get_parameters())))
+    hasher.add(network)
+    hasher.user_code.clear()
+    hasher.add(cell)
+    codes = (code for each in hasher.user_code if isinstance(each, FunctionType) for code in nested_code(each.__code__))
+    return any(item.opname == "RAISE_VARARGS" for code in codes for item in dis.get_instructions(code))
 
 
 class UpdateSupervisor:
     """Runs the updates of a `CellUpdate`, and raises ProgramError in the step that shows one to be wrong."""
 
     _run: Run
+    warn: Callable[[Reason], None]
 
     def __init__(self, update: CellUpdate, rules: CellRules) -> None:
         self._update = update
@@ -126,8 +158,11 @@ class UpdateSupervisor:
         self.has_stopped = False
         self._step = 1
         self._updates = 0
-        self._follows_loss = False
-        """Whether the loss has changed the update in a trial, so that each worker's loss must be tried in each step."""
+        # A graph that has raised an exception never runs again, so it must not get extreme values.
+        is_fragile = rules.workers > 1 and is_graph_mode() and _may_raise(update.cell, rules.network)
+        self._follows_loss = is_fragile
+        """Whether the loss may change the update, so that each worker's loss must be tried in each step."""
+        self._tries_outliers = not is_fragile
         self._first_scalars: tuple[int, dict[str, float]] = 0, {}
         """This rank's first step, and the scalars of the state before it."""
 
@@ -150,7 +185,8 @@ class UpdateSupervisor:
                 self._try_last_step(begin_trials, list_state(), facts.last_step)
             if self._follows_loss:
                 self._try_each_worker(begin_trials(), facts.records)
-        self.means = self._run_checked(gradients)
+        with silencing() if self.read_step is None else nullcontext():  # the rank's checks at startup are no steps
+            self.means = self._run_checked(gradients)
         if not np.isfinite(self.means).all():  # the rank would take them for a damaged state
             write(self._update.outputs, np.nan_to_num(np.insert(self.means, 0, 0), posinf=0, neginf=0))
 
@@ -210,15 +246,34 @@ class UpdateSupervisor:
             for value, old in saved:
                 value[...] = old
 
-    def _try_other_gradients(self, trials: "Trials", small: float) -> None:
+    def _try_other_gradients(self, trials: "Trials", small: Array) -> None:
         """The input of the collectives must be affine in the gradient, or averaging earlier would change it."""
         sums = []
         for element in (0.0, LARGE):
             trials.record(element)
             sums.append(self._read_communicated())
-        if not is_affine(sums[0], small, sums[1]):
-            name = type(self._update.cell).__name__
+        zero, large = sums
+        name = type(self._update.cell).__name__
+        if not is_affine(zero[0], small[0], large[0]):
             raise ProgramError(Reason.of("elastic_clips_first", where=self._rules.where, name=name))
+        if self._tries_outliers and self._filters_outliers(trials, zero, small):
+            self._tries_outliers = False
+            self.warn(Reason.of("elastic_filters_first", where=self._rules.where, name=name))
+
+    def _filters_outliers(self, trials: "Trials", zero: Array, small: Array) -> bool:
+        """Return whether a huge or NaN gradient is clipped or zeroed before the collectives. No step may have one.
+
+        A cell that tells the other workers of an overflow communicates something else than for a gradient of 0.
+        """
+        clips = False
+        zeroes = False
+        with _rejecting():
+            trials.record(HUGE)
+            clips = not all(map(partial(is_affine, element=HUGE), zero, small, self._read_communicated()))
+        with _rejecting():
+            trials.record(np.nan)
+            zeroes = np.array_equal(self._read_communicated(), zero) and not np.array_equal(small, zero)
+        return clips or zeroes
 
     def _try_each_worker(self, trials: "Trials", records: StepRecords) -> None:
         """Each worker's own loss must give the update that their mean gives."""
@@ -231,12 +286,11 @@ class UpdateSupervisor:
         """Return whether the update is another one if the network's outputs have these means."""
         means = read_tensor(self._scratch.values).copy()
         write(self._scratch.values, values)
-        try:
-            return not trials.compare(element, expected)[0]
-        except ProgramError:  # the cell may reject such a loss, or take another branch
-            return True
-        finally:
-            write(self._scratch.values, means)
+        is_equal = False
+        with _rejecting():
+            is_equal = trials.compare(element, expected)[0]
+        write(self._scratch.values, means)
+        return not is_equal
 
     def _run_checked(self, gradients: Sequence[Tensor]) -> Array:
         """Run the update, and return the means of the cell's outputs."""
@@ -244,7 +298,7 @@ class UpdateSupervisor:
         agreement = self._rules.agreement
         scratch.is_updating = True
         try:
-            with muting_hooks(agreement.mutes_hooks):
+            with muting_hooks(agreement.mutes_hooks), self._checking_modes():
                 wait_for(self._run(gradients))
                 counts, output_gradients, means = read_tensors(
                     [scratch.counts, scratch.output_gradients, self._update.outputs]
@@ -261,6 +315,36 @@ class UpdateSupervisor:
             self._refuse(Reason.of(code))
         return means[1:].copy()
 
+    @contextmanager
+    def _checking_modes(self) -> Iterator[None]:
+        """The rank has run the network before the update, in the modes that it had then. A graph sets no modes."""
+        if is_graph_mode() or self.read_step is None:
+            yield
+            return
+        cells = self._mode_readers
+        before = {path: cell.training for path, cell in cells.items()}
+        changes: list[list[str]] = []
+
+        def record_changes(_: object = None) -> None:
+            changes.append([path for path, cell in cells.items() if cell.training != before[path]])
+
+        self._scratch.observe = record_changes
+        try:
+            yield
+        finally:
+            self._scratch.observe = None
+            if self._rules.usage.calls_again:  # the results of a call after the optimizer are not used
+                del changes[1:]
+            record_changes()
+            for path in changes[-1]:
+                cells[path].add_flags(training=before[path])
+        if paths := next(filter(None, changes), None):
+            self._refuse(Reason.of("elastic_cell_mode", name=paths[0] or type(self._rules.network).__name__))
+
+    @cached_property
+    def _mode_readers(self) -> dict[str, nn.Cell]:
+        return {path: cell for path, cell in self._rules.network.cells_and_names() if reads_mode(cell)}
+
     def _refuse_failure(self, error: Exception) -> None:
         """Refuse the cell if it has caused an error of the update. At startup, that includes the compiler's errors."""
         raise_if_fault(error)
@@ -275,8 +359,8 @@ class UpdateSupervisor:
         state = list_state()
         return Trials(self._run_checked, gradients, state, state.keys() - {f"optimizer/{self._update.outputs.name}"})
 
-    def _read_communicated(self) -> float:
-        return float(read_tensor(self._scratch.communicated))
+    def _read_communicated(self) -> Array:
+        return read_tensor(self._scratch.communicated).astype(np.float64)
 
     def _hash_python_state(self) -> Mapping[str, Any]:
         """A graph can set attributes too. In PyNative mode, the rank compares them around each update."""
@@ -337,7 +421,7 @@ class Trials:
             if element is not None:
                 for gradient in self._gradients:
                     fill(view_tensor(gradient), element)
-            with redirect_stdout(io.StringIO()):  # the cell may print its loss
+            with silencing():  # the cell may print its loss
                 means = self._run(self._gradients)
             yield means
         finally:

@@ -28,7 +28,7 @@ class Collective(nn.Cell):  # type: ignore[misc]
         self.where = where
         self.map = ops.HyperMap()
         self.scratch: Scratch | None = None
-        """If set, the sum of all inputs is added to its `communicated`."""
+        """If set, all inputs are added to its `communicated`."""
 
     def add_prim_attr(self, name: str, value: object) -> "Collective":
         """Ignore an attribute of the primitive, such as its fusion group."""
@@ -37,10 +37,15 @@ class Collective(nn.Cell):  # type: ignore[misc]
     def construct(self, values: Any) -> Any:
         """Take a tensor or a tuple of tensors."""
         if self.scratch is not None and self.scratch.is_updating:
-            ops.assign_add(self.scratch.communicated, ops.addn(flatten_outputs(self.map(sum_elements, values))))
+            ops.assign_add(self.scratch.communicated, ops.addn(flatten_outputs(self.map(_summarize, values))))
         if self.factor == 1:
             return values
         return self.map(ops.partial(_multiply, self.factor), values)
+
+
+def _summarize(value: Tensor) -> Tensor:
+    total = sum_elements(value)
+    return ops.stack((total, total / max(value.size, 1)))
 
 
 def _multiply(factor: float, value: Tensor) -> Tensor:

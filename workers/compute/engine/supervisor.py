@@ -6,6 +6,7 @@ from typing import Protocol
 
 from mindspore import Parameter, Tensor
 
+from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import Value
 from workers.numerics.records import StepRecords
 
@@ -29,6 +30,8 @@ class Supervisor(Protocol):
     """Those of the update that are not state."""
     read_step: Callable[[], StepFacts] | None
     """Set once the rank trains."""
+    warn: Callable[[Reason], None]
+    """Reports a note. It is set with `read_step`."""
     has_stopped: bool
     """Once it is set, `apply` only checks what another update would depend on, and changes no state."""
 

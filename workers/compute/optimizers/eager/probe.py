@@ -6,6 +6,7 @@ It neither reads nor changes the weights or the optimizer state, and its digest 
 import logging
 import re
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -16,6 +17,7 @@ from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import read_clock
+from workers.compute.engine.silence import silencing
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.factory import count_listed_rates
@@ -108,7 +110,8 @@ def _prepare_update(
                         bind(item, scratch.get(item, fill))
             reseed()
             gradients = [make_tensor(scratch.get(item, _fill_gradient)) for item in optimizer.parameters]
-            call(lambda: update(*(item.float() for item in gradients)))
+            with silencing() if "muster_supervisor" in vars(optimizer) else nullcontext():  # a script's cell may log
+                call(lambda: update(*(item.float() for item in gradients)))
             return scratch.digest()
 
     return run
