@@ -1,7 +1,6 @@
 """Child processes of the acceptance run, which the kernel terminates even if the run itself is killed."""
 
 import contextlib
-import ctypes
 import os
 import signal
 import subprocess
@@ -19,8 +18,8 @@ from service.install.crash_logs import describe_crash_loop
 from service.install.home import prepare
 from service.settings import Settings
 from workers.common import entry_points
+from workers.common.processes import end_with_parent
 
-PR_SET_PDEATHSIG = 1
 START_TIMEOUT_SECONDS = 180.0
 STOP_TIMEOUT_SECONDS = 60.0
 LOG_LINES = 15
@@ -53,14 +52,13 @@ def _read_file(file: IO[str]) -> str:
 
 
 def _start_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, **streams: Any) -> subprocess.Popen[str]:
-    prctl = ctypes.CDLL(None).prctl
     return subprocess.Popen(
         [sys.executable, "-P", "-m", *argv],
         env=env,
         cwd=cwd,
         stdin=subprocess.DEVNULL,
         start_new_session=True,
-        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM)),
+        preexec_fn=lambda: end_with_parent(signal.SIGTERM),
         **streams,
     )
 

@@ -1,7 +1,6 @@
 """Starting, locating and stopping the supervisor process."""
 
 import contextlib
-import ctypes
 import os
 import signal
 import socket
@@ -15,6 +14,7 @@ from typing import NoReturn
 from service.install.commands import build_python_path
 from service.settings import Settings, is_same_file
 from workers.common import entry_points
+from workers.common.processes import end_with_parent
 from workers.common.storage.config import CONFIG_FILE, KEY_VARIABLES
 
 HEARTBEAT_TIMEOUT_SECONDS = 30.0
@@ -24,7 +24,6 @@ STOP_SECONDS = 40.0
 SAVE_OPTION = "--save-jobs"
 SAVE_SECONDS = 600.0
 """Timeout of the last checkpoints, in seconds. A job's `limits.stop` or the platform's SIGKILL usually comes first."""
-PR_SET_PDEATHSIG = 1
 DATABASE_VARIABLE = "MUSTER_DATABASE_URL"
 CLI_CREDENTIALS = ("MUSTER_TOKEN", DATABASE_VARIABLE)
 """Variables that only the CLI reads. The service processes do not inherit them."""
@@ -67,8 +66,7 @@ def start_detached(home: Path, *arguments: str) -> int:
 
 def start_attached(home: Path, *arguments: str) -> subprocess.Popen[bytes]:
     """Start a supervisor that gets SIGTERM if this process is killed."""
-    prctl = ctypes.CDLL(None).prctl
-    return _start_supervisor(home, arguments, lambda: prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM)))
+    return _start_supervisor(home, arguments, lambda: end_with_parent(signal.SIGTERM))
 
 
 def _start_supervisor(

@@ -14,10 +14,11 @@ import msgspec
 
 from workers.common.collector import freeze_imports
 from workers.common.messages.reason import Reason
+from workers.common.processes import end_with_parent
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
-from workers.conformance.process import VERDICT_FILE, describe_error, end_with_parent, yield_to_ranks
+from workers.conformance.process import VERDICT_FILE, describe_error, yield_to_ranks
 from workers.conformance.recordings import ReferenceRequest, get_layout, read_recording, skip
 from workers.conformance.samples import DataSurvey
 

@@ -1,6 +1,5 @@
 """Supervision of the reference process. It gets no accelerator, and is killed before the node runs short of memory."""
 
-import ctypes
 import logging
 import math
 import os
@@ -18,6 +17,7 @@ import psutil
 from workers.common import entry_points
 from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kind_of, kinds_in
+from workers.common.processes import end_with_parent, running_child
 from workers.common.scratch import find_scratch
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
@@ -34,7 +34,6 @@ MAX_CPU_SECONDS = 600
 MAX_SECONDS = 1800
 MAX_ACCELERATOR_SECONDS = 720
 """The timeouts for all reference processes of one recording. A job that has ended holds its devices meanwhile."""
-PR_SET_PDEATHSIG = 1
 NICENESS = 5
 POLL_SECONDS = 0.05
 MAX_OUTPUT_CHARACTERS = 4000
@@ -63,11 +62,6 @@ def create_cpu_environment() -> dict[str, str]:
     hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, "MUSTER_ROAD")
     environment = _initial_environment or os.environ
     return {name: value for name, value in environment.items() if name not in hidden} | NO_ACCELERATORS
-
-
-def end_with_parent() -> None:
-    """Have this process killed when its parent ends."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
 
 
 def describe_error(error: Exception, work: Work) -> Reason:
@@ -175,11 +169,8 @@ def _run_reference(request: ReferenceRequest, deadline: float, *, may_repeat: bo
     command = [sys.executable, "-P", "-m", entry_points.CONFORMANCE.module]
     scratch = tempfile.TemporaryDirectory(prefix="conformance-", dir=find_scratch(), ignore_cleanup_errors=True)
     with scratch as name, tempfile.TemporaryFile(dir=name) as log:
-        with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
-            with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
-                pipe.write(encode(request))
+        with running_child(command, encode(request), cwd=name, env=environment, stdout=log, stderr=log) as run:
             why = _watch(run, request.work, deadline)
-            run.kill()
         verdict = skip(get_layout(request.recording), _explain_to_script(why) if request.method == "script" else why)
         path = Path(name, VERDICT_FILE)
         if path.exists():

@@ -8,13 +8,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from workers.common import entry_points
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.processes import running_child
 from workers.common.storage.lineage import Json
 from workers.common.wire.protocol import Work, encode
 from workers.conformance.process import create_cpu_environment, measure_spare_memory
@@ -36,13 +36,8 @@ def generate_completions(request: CompletionRequest, poll: Callable[[], object])
     """Return the finished completions, and why any are missing. `poll` is polled, and may raise to abort."""
     with tempfile.TemporaryDirectory(prefix="answers-", dir=".") as name:
         command = [sys.executable, "-P", "-m", entry_points.INFERENCE.module, os.path.abspath(name)]
-        with subprocess.Popen(command, env=create_cpu_environment() | {"GLOG_v": "3"}, stdin=subprocess.PIPE) as run:
-            try:
-                with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
-                    pipe.write(encode(request))
-                why = _watch(run, poll)
-            finally:
-                run.kill()
+        with running_child(command, encode(request), env=create_cpu_environment() | {"GLOG_v": "3"}) as run:
+            why = _watch(run, poll)
         path = Path(name, RESULT_FILE)
         completions, *error = json.loads(path.read_bytes()) if path.exists() else ([], "")
     return completions, Reason(*error) or why

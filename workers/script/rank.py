@@ -134,7 +134,7 @@ def _join_generation(
     training = Training(attempt, cells, files, gather, joined)
     watch(training, cells.bindings, files.recall_prefix)
     hooks.listen(training)
-    rendezvous = _prepare_process_group(attempt)
+    rendezvous = _prepare_process_group(attempt)  # now, because the scheduler needs Muster on its PYTHONPATH
     if member.rank == 0:
         output.listen(attempt)
     _set_up_script(folder, has_path="PATH" in work.environment)
