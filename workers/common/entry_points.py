@@ -117,7 +117,9 @@ PICKLED_FOR_CHILDREN = (
     EntryPoint("workers/common/jobfolder/python_syntax.py", "_inspect"),
     EntryPoint("workers/common/messages/reason.py", "Reason"),
     # The request to LAST_WORKER, and its reply.
-    EntryPoint("workers/common/wire/protocol.py", "Work"),
+    EntryPoint("workers/common/wire/protocol.py", "AnomalyPolicy Cadence Layout MemoryBudget Monitor Precision Work"),
+    EntryPoint("workers/common/wire/hccl.py", "HcclRecord HcclStatus"),
+    EntryPoint("workers/common/wire/hub_access.py", "HubAccess"),
     EntryPoint("workers/compute/elastic/adoption.py", "_run_to_training"),
     EntryPoint("workers/data/script_data.py", "WorkerSummary"),
 )
