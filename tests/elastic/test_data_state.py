@@ -170,7 +170,6 @@ SCHEDULES = {
     count_for_one_epoch: "calls",
     count_in_shared_memory: "shared",
     reorder_after_last_row: "order",
-    rescale_periodically: "size",
     number_new_words: "cache",
     track_maximum: "size",
     draw_size_in_first_row: "size",
@@ -269,6 +268,12 @@ def test_the_checks_accept_a_source_without_a_schedule_and_leave_it_intact(funct
     source = Source(function)
     check(ds.GeneratorDataset(source, ["a"], shuffle=False))
     assert [source[index] for index in range(ROWS)] == [Source(function)[index] for index in range(ROWS)]
+
+
+def test_a_counter_that_periodically_changes_a_setting_is_refused():
+    """The message names either, since a trial of the counter may also hit the period."""
+    with pytest.raises(ProgramError, match=r"source\.(calls|size)"):
+        check(ds.GeneratorDataset(Source(rescale_periodically), ["a"]))
 
 
 def test_a_source_that_scales_its_stored_rows_is_refused():
