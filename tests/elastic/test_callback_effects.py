@@ -130,6 +130,10 @@ class Resuming(ms.Callback):
     def on_train_epoch_end(self, context):
         params = context.original_args()
         resize(np.zeros((4, 4, 3), np.uint8))
+        log(ms.get_context("mode"))
+        ms.set_context(mode=ms.GRAPH_MODE)
+        if "exiting" in sys.argv:
+            sys.exit(0)
         log(params.cur_epoch_num, params.cur_step_num, params.train_dataset_element[0].asnumpy().shape)
         log([row.tolist() for row, _ in held_out.create_tuple_iterator(num_epochs=1, output_numpy=True)])
 
@@ -157,6 +161,12 @@ def loop_project(tmp_path):
     (project := tmp_path / "project").mkdir()
     (project / "train.py").write_text(LOOP_SCRIPT)
     return project
+
+
+def test_an_exit_in_a_callback_is_refused_with_its_line(tmp_path, loop_project):
+    line = LOOP_SCRIPT.splitlines().index("            sys.exit(0)") + 1
+    with pytest.raises(LocalFailed, match=pattern("elastic_callback_exit", where=f"train.py, line {line}")):
+        train_elastic(tmp_path, "exiting", project=loop_project)
 
 
 def test_a_held_out_split_a_step_offset_and_a_stop_at_an_epochs_start_are_as_in_plain_mindspore(tmp_path, loop_project):

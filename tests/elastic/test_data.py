@@ -182,6 +182,14 @@ def test_mindrecord_shards_of_consecutive_rows_are_refused(tmp_path, monkeypatch
     divide(write_files("MindRecord", tmp_path / "shuffled", shuffle=True), 2)
 
 
+def test_a_refusal_names_the_class_indexing_that_omits_a_folder(tmp_path):
+    for name in ("cat", "dog"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "0.png").write_bytes(b"image")
+    with pytest.raises(ProgramError, match=pattern("elastic_omitted_classes", found="1", wanted="2")):
+        divide(lambda *_: ds.ImageFolderDataset(str(tmp_path), class_indexing={"cat": 0}).batch(1), 1)
+
+
 def test_shards_of_different_lengths_are_refused(tmp_path):
     with pytest.raises(ProgramError, match=pattern("elastic_uneven_shards")):
         divide(write_files("TFRecord", tmp_path, shard_equal_rows=False), 2)

@@ -67,9 +67,11 @@ def start(act, **held):
     crop = ms.dataset.vision.CenterCrop(2)
     network = Network(script)
     data = ms.dataset.GeneratorDataset(samples, ["x"]).map(crop)
-    training = TrainingObjects(SimpleNamespace(model=ms.Model(network), arguments={"train_dataset": data}))
+    model = ms.Model(network)
+    training = TrainingObjects(SimpleNamespace(model=model, arguments={"train_dataset": data}))
     network(ms.ops.ones((1, 2)))
     reach = SimpleNamespace(**vars(script), network=network, samples=samples, crop=crop, view=samples.large[2:4])
+    reach.model = model
     training.begin(SimpleNamespace(network=network, custom=[SimpleNamespace(act=act, reach=held or reach)]))
     network(ms.ops.ones((1, 2)))
     return reach, training
@@ -116,6 +118,7 @@ CHANGES = {
     "medium": lambda s: s.samples.medium.fill(1),
     "files": lambda s: s.samples.files.reverse(),
     "requires_grad": lambda s: setattr(s.network.dense.bias, "requires_grad", False),
+    "model.train_network": lambda s: setattr(s.model, "_train_network", ms.nn.Identity()),
     "network.dense": lambda s: setattr(s.network, "dense", ms.nn.Identity()),
     "dense": lambda s: s.network.dense.register_forward_hook(lambda cell, inputs, output: -output),
 }

@@ -187,6 +187,8 @@ def divide_data(pipeline: Any, workers: int, where: Reason, ask_last: Callable[[
             dataset = ScriptPipeline(copies, seed)
             steps = dataset.count_steps()
             if steps != (wanted := pipeline.get_dataset_size()):
+                if any(getattr(each, "class_indexing", None) for each in _list_operations(pipeline)):
+                    raise ProgramError(Reason.of("elastic_omitted_classes", found=steps, wanted=wanted))
                 raise ProgramError(Reason.of("elastic_other_length", found=steps, wanted=wanted))
     except ProgramError as error:
         raise ProgramError(Reason.of("elastic_data", where=where, why=Reason.from_error(error))) from error

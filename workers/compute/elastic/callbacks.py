@@ -5,9 +5,11 @@ A boundary is named by the number of completed steps. Its callbacks end one step
 
 import inspect
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from numbers import Real
+from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
@@ -72,8 +74,8 @@ class CallbackLoop:
         self._stride = self._epoch_steps if self._is_sink and is_graph_mode() else 1
         """The steps between two calls of a step callback."""
         self.context = train.RunContext(self._params)
-        self.memory = SimpleNamespace(generators=None, modes=(), step_offset=0)
-        """What the callbacks have left in the global generators, the cells and `cur_step_num`. It is stored too."""
+        self.memory = SimpleNamespace(generators=None, modes=(), step_offset=0, is_graph_mode=is_graph_mode())
+        """What the callbacks have left in the global generators, the modes and `cur_step_num`. It is stored too."""
         self._step_number = self._params.cur_step_num
         self.context.muster_memory = self.memory
         self.generators = CallbackGenerators(seed, data.dataset.seed, self.memory)
@@ -138,14 +140,14 @@ class CallbackLoop:
         self._params.dataset_sink_mode = self._is_sink
         if self._is_sink:
             self._params.sink_size = self.call.sink_size
-        with self.generators.lending(BEGIN):
+        with self._refusing_exit(), self.generators.lending(BEGIN):
             self._manager.on_train_begin(self.context)
         self._follow_step_number()
 
     def cross(self, step: int, build_outputs: Callable[[], Any] | None, *, is_last: bool) -> bool:
         """Run the callbacks of a boundary, and return whether they stop the training. The first has no outputs."""
         may_draw = build_outputs is None or self.runs_user_code(step)
-        with self.generators.lending(step) if may_draw else nullcontext():
+        with self._refusing_exit(), self.generators.lending(step) if may_draw else nullcontext():
             self._step_number = self._params.cur_step_num  # a snapshot may have been restored
             sys.setprofile(self._watch_call)
             try:
@@ -177,7 +179,20 @@ class CallbackLoop:
     def end(self) -> None:
         """End the training. The code after it continues with the same generators."""
         self.generators.seed(END)
-        self._manager.on_train_end(self.context)
+        with self._refusing_exit():
+            self._manager.on_train_end(self.context)
+
+    @contextmanager
+    def _refusing_exit(self) -> Iterator[None]:
+        try:
+            yield
+        except SystemExit as error:
+            if error.code not in (None, 0):
+                raise
+            frames = traceback.extract_tb(error.__traceback__)
+            own = [each for each in frames if Path(each.filename).is_relative_to(self._script.folder)]
+            where = self._script.name_line(own[-1].filename, own[-1].lineno) if own else self.call.where
+            raise ProgramError(Reason.of("elastic_callback_exit", where=where)) from None
 
     def take_results(self) -> tuple[dict[str, float], bool]:
         """Return and reset `metrics` and `has_read_weights`."""

@@ -10,7 +10,7 @@ from functools import cached_property
 
 from mindspore import nn
 
-from workers.compute.device.runtime import is_graph_mode
+from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop
 from workers.compute.elastic.mode_readers import reads_mode
 from workers.compute.elastic.training_objects import TrainingObjects
@@ -29,6 +29,7 @@ class TrainingModes:
         self._top = training_loop.get_train_network(loop.call.model)
         self._cells = {path: item for path, item in training.graph.objects.items() if isinstance(item, nn.Cell)}
         self._own = {path: (cell.training, cell.phase) for path, cell in self._cells.items()}
+        self._is_graph_mode = is_graph_mode()
         self._compiled: set[Shapes] | None = None
         """The shapes that had been trained on before a callback left a mode that matters."""
 
@@ -38,7 +39,10 @@ class TrainingModes:
         memory = self._loop.memory
         for path, *mode in memory.modes:
             self._set_mode(path, *mode)
+        _switch_execution(memory.is_graph_mode)
         yield
+        memory.is_graph_mode = is_graph_mode()
+        _switch_execution(self._is_graph_mode)
         modes = ((path, cell.training, cell.phase) for path, cell in self._cells.items())
         memory.modes = tuple(each for each in modes if each[1:] != self._own[each[0]])
         for path, *_ in memory.modes:
@@ -60,7 +64,8 @@ class TrainingModes:
         )
         awaits_short_batch = step < self._loop.pass_steps and len(self._end_shapes) > 1
         compiles = is_first or has_new_phase or awaits_short_batch
-        return name if not is_last and (compiles or not is_graph_mode()) else ""
+        stays_compiled = self._is_graph_mode and self._loop.memory.is_graph_mode
+        return name if not is_last and (compiles or not stays_compiled) else ""
 
     @cached_property
     def _end_shapes(self) -> set[Shapes]:
@@ -78,3 +83,9 @@ class TrainingModes:
         if (cell := self._cells.get(path)) is not None:
             cell.add_flags(training=is_training)
             cell.phase = phase
+
+
+def _switch_execution(is_graph: bool) -> None:
+    """An evaluation may call `set_context(mode=...)`, but all ranks must compute their steps alike."""
+    if is_graph != is_graph_mode():
+        set_graph_mode(is_graph)

@@ -79,6 +79,7 @@ class TrainingObjects:
 
     def __init__(self, call: TrainCall) -> None:
         """Create it before the network and the dataset first run, to learn what they change themselves."""
+        self._model = call.model
         self._roots = {
             "train_network": training_loop.get_train_network(call.model),
             "dataset": call.arguments["train_dataset"],
@@ -136,6 +137,8 @@ class TrainingObjects:
         iterators = list_iterators()
         with _protecting(self._never_compared if is_between_epochs else self._protected):
             yield changed
+        if training_loop.get_train_network(self._model) is not self._roots["train_network"]:
+            changed.append("model.train_network")
         if any(key not in iterators and _prefetches_in_python(each) for key, each in list_iterators().items()):
             self._notes.setdefault("iterator", Reason.of("elastic_kept_iterator"))
         for change in self._poll(is_between_epochs):
