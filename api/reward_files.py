@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.rewards import RewardRequest, RewardSource
 from workers.recipes.finetune.parsing import read_params
@@ -175,7 +176,7 @@ def try_rewards(dry_run: Json, paths: Mapping[str, Path]) -> Json:
     preview = deepcopy(dry_run["preview"])
     if not preview.get("reward_test"):
         return dry_run
-    preview["notes"] = [note for note in preview["notes"] if (note["parts"] or {}).get("kind") != "rewards_not_run"]
+    preview["notes"] = [note for note in preview["notes"] if (note["parts"] or {}).get("kind") != Code.REWARDS_NOT_RUN]
     params = read_params(dry_run["spec"]["params"])
     with TemporaryDirectory(prefix="muster-rewards-") as folder:
         for name in (name for name in paths if name.startswith(REWARD_FOLDER)):
@@ -185,7 +186,7 @@ def try_rewards(dry_run: Json, paths: Mapping[str, Path]) -> Json:
             source = RewardSource(function, Path(folder, file) if file else None)
             if why := _score_samples(preview["reward_test"], name, source, params.reward_timeout):
                 # The job's environment may have a package that this machine lacks.
-                is_missing = "reward_missing_module" in kinds_in(why) or "ModuleNotFoundError" in why
+                is_missing = Code.REWARD_MISSING_MODULE in kinds_in(why) or "ModuleNotFoundError" in why
                 messages = preview["notes"] if is_missing else preview["reward_test"]["errors"]
                 why = Reason.of("reward_untested", why=why) if is_missing else why
                 messages.append({"text": str(why), "parts": why.parts})

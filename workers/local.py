@@ -36,6 +36,7 @@ from workers.common.local_spec import (
     validate,
     work_of,
 )
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
@@ -65,7 +66,7 @@ from workers.weights.reading import read_weights, write_files
 
 TERM = 1
 EXPORT_FOLDER = "muster-export"
-ANOMALY_CODES = "anomaly_skipped", "anomaly_rolled_back", "anomaly_new_level"
+ANOMALY_CODES = Code.ANOMALY_SKIPPED, Code.ANOMALY_ROLLED_BACK, Code.ANOMALY_NEW_LEVEL
 Told = Callable[[RankReport], None]
 """Called with a rank's report."""
 Wrote = Callable[[int, str], None]
@@ -207,7 +208,10 @@ class LocalRun:
             if self._notes.setdefault(kind_of(Reason(note.name, note.name_parts)), note) is note:
                 self.wrote(0, f"Muster: {note.name}")
         for record in (record for record in records if record.kind == "conformance"):
-            if kinds_in(Reason(record.name, record.name_parts)) & {"conformance_skipped", "conformance_part_skipped"}:
+            if kinds_in(Reason(record.name, record.name_parts)) & {
+                Code.CONFORMANCE_SKIPPED,
+                Code.CONFORMANCE_PART_SKIPPED,
+            }:
                 self.wrote(0, f"Muster: {record.name}")
         if rank is self.ranks[0]:
             for record in records:

@@ -26,6 +26,7 @@ from api.cli.shell import require_live_service
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_transient
 from api.responses import TERMINAL_PHASES
+from workers.common.messages.codes import Code
 
 Json = Any
 METRIC_PRIORITY = {
@@ -139,7 +140,7 @@ class JobFeed:
             if failure and failure in text:
                 continue  # the final summary reports the failure
             yield _format_event(event["at"], event["kind"], with_code(text, event.get("text_parts")))
-        was_paused = (status.get("reason_parts") or {}).get("kind") in ("paused", "script_paused")
+        was_paused = (status.get("reason_parts") or {}).get("kind") in (Code.PAUSED, Code.SCRIPT_PAUSED)
         is_resuming = was_paused and not status["desired_paused"]
         if status["phase"] == "WAITING" and reason not in self._printed and not is_resuming:
             self._printed.add(reason)
@@ -175,7 +176,7 @@ def _format_event(at: str, kind: str, text: str) -> str:
 
 def _get_startup_progress(job: Json) -> str:
     """Return what a starting job's rank is doing, or ""."""
-    is_starting = (job.get("reason_parts") or {}).get("kind") == "starting_progress"
+    is_starting = (job.get("reason_parts") or {}).get("kind") == Code.STARTING_PROGRESS
     return str(job["reason"]).partition(": ")[2] if is_starting else ""
 
 

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from api.responses import TERMINAL_PHASES
 from workers.common.jobfolder.command import is_plain_script, is_tokenizing
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, error_code
 from workers.common.spec.errors import format_errors
 
@@ -65,7 +66,7 @@ HEADERS = {
 """Column headers for API fields. --json keeps the field names."""
 REGROUP_PHASES = ("detect", "decide", "form", "copy", "start", "import", "build", "probe")
 """The phases during which training stalls, followed by the startup phases of a joining rank."""
-CAPACITY_CODES = frozenset({"needs", "missing", "held", "suspended_status"})
+CAPACITY_CODES = frozenset({Code.NEEDS, Code.MISSING, Code.HELD, Code.SUSPENDED_STATUS})
 """Message codes of a job that is waiting for capacity."""
 HEX = re.compile(r"[0-9a-f]{40,}")
 """Digests and Ray node ids, which tables abbreviate. --json prints them in full."""
@@ -346,7 +347,7 @@ def job_row(job: Json) -> Json:
     """Format a job as a table row. The reason is shortened to its first line, without capacity details."""
     reason = job["reason"].partition("\n")[0]
     if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
-        reason = reason.partition(f"; {Reason.of('free', rooms='')}")[0]
+        reason = reason.partition(f"; {Reason.of(Code.FREE, rooms='')}")[0]
     main_metric = select_main_metric(job)
     return job | {
         "step": format_step(job),
@@ -419,7 +420,7 @@ def stale_warning(job: Json) -> str | None:
     age = _seconds_since(job["as_of"])
     if job["phase"] in TERMINAL_PHASES or age <= STALE_SECONDS:
         return None
-    is_disk = (job.get("reason_parts") or {}).get("kind") == "disk_status"  # the reason then has the remedy
+    is_disk = (job.get("reason_parts") or {}).get("kind") == Code.DISK_STATUS  # the reason then has the remedy
     remedy = "" if is_disk else "; see `muster doctor`"
     return f"as of {format_duration(age)} ago: no controller update since then{remedy}"
 
@@ -552,7 +553,7 @@ def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
 
 def continuation_lines(job: Json) -> list[str]:
     """Return where a waiting job continues, or what a script is known to lose in a restart."""
-    if not job.get("continuation") or job["continuation_parts"]["kind"] == "stop_undecided":
+    if not job.get("continuation") or job["continuation_parts"]["kind"] == Code.STOP_UNDECIDED:
         return []
     return [sanitize(job["continuation"] if job["phase"] == "WAITING" else f"warning: {job['continuation']}")]
 
@@ -571,7 +572,7 @@ def stack_lines(events: Sequence[Json]) -> list[str]:
 def batch_size_lines(events: Sequence[Json]) -> list[str]:
     """Return an elastic script's batch sizes, which only its ranks know."""
     notes = (event.get("text_parts") or {} for event in events)
-    if sizes := next((note["values"] for note in notes if note.get("kind") == "elastic_adopted"), None):
+    if sizes := next((note["values"] for note in notes if note.get("kind") == Code.ELASTIC_ADOPTED), None):
         return ["global batch size {batch}  workers {workers}  micro-batch size {size}".format_map(sizes)]
     return []
 

@@ -13,6 +13,7 @@ from api.doctor import hccl_rules as rules
 from api.doctor.errors import CheckFailed, CheckSkipped
 from api.doctor.hccl_job import ProbedJob
 from api.doctor.jobs import BUDGETS, Json, Launcher, has_code
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.hccl import HcclStatus
 from workers.tools.hccl_reports import (
@@ -143,8 +144,8 @@ class HcclChecks:
             for start in job.list_reports(StartReport):
                 if start.status.unlisted_uid is not None:  # this says nothing about the node
                     raise CheckSkipped(Reason.of("hccl_no_account", uid=start.status.unlisted_uid)) from error
-            if any(has_code(each.parts, ["transport_other_sums"]) for each in job.list_reports(RefusalReport)):
-                raise CheckSkipped(Reason.of("transport_other_sums")) from error  # as on a 910A, which saturates
+            if any(has_code(each.parts, [Code.TRANSPORT_OTHER_SUMS]) for each in job.list_reports(RefusalReport)):
+                raise CheckSkipped(Reason.of(Code.TRANSPORT_OTHER_SUMS)) from error  # as on a 910A, which saturates
             raise
         self._can_start = True
         return job

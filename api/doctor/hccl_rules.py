@@ -13,6 +13,7 @@ from itertools import pairwise
 
 from api.doctor.errors import CheckFailed, CheckSkipped
 from api.doctor.jobs import has_code
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, walk
 from workers.common.wire.devices import npu_lacks_bf16
 from workers.common.wire.hccl import MESH_DEVICES
@@ -24,7 +25,7 @@ MAX_PAUSE_SECONDS = STEP_TIMEOUT_SECONDS // 2
 """The longest that a rescale may interrupt training."""
 MAX_GROWTH = {"device_mib": 2}
 """The growth per rescale that is no leak, by resource. The default is 0."""
-UNSUPPORTED_SETUP = "hccl_call_failed", "hccl_setup_timeout"
+UNSUPPORTED_SETUP = Code.HCCL_CALL_FAILED, Code.HCCL_SETUP_TIMEOUT
 """How a set-up ends on devices that the server cannot connect. Wrong bytes and stalled transfers are always faults."""
 
 
@@ -36,7 +37,7 @@ def is_fault(refusal: RefusalReport, ranks: int) -> bool:
 
 def find_setup_error(refusal: RefusalReport) -> Reason:
     """Return the cause of a refusal if it is among UNSUPPORTED_SETUP, or else an empty message."""
-    if not has_code(refusal.parts, ["hccl_setup_failed"]):  # a call has failed during training
+    if not has_code(refusal.parts, [Code.HCCL_SETUP_FAILED]):  # a call has failed during training
         return NOTHING
     causes = (each for each in walk(refusal.parts) if each["kind"] in UNSUPPORTED_SETUP)
     return next((Reason.of(cause["kind"], **cause["values"]) for cause in causes), NOTHING)

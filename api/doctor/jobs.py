@@ -13,6 +13,7 @@ from api.client import Client, Job, MusterError, NotReachable, Result
 from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
 from workers.common import entry_points
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import walk
 from workers.common.wire.devices import DeviceKind
 from workers.tools.hccl_reports import DEGREES
@@ -38,7 +39,7 @@ LOG_LINES = 60
 EVENTS = 20
 
 
-def has_code(parts: object, codes: Collection[str]) -> bool:
+def has_code(parts: object, codes: Collection[Code]) -> bool:
     """Return whether a serialized message contains one of these codes."""
     return any(message["kind"] in codes for message in walk(parts))
 
@@ -104,7 +105,7 @@ class Trial:
             shapes.append(" ".join([f"ranks={len(row['hosts'])}", *degrees]))
         return ", then ".join(shape for shape, _ in groupby(shapes))
 
-    def list_events(self, *codes: str) -> list[str]:
+    def list_events(self, *codes: Code) -> list[str]:
         """Return the distinct texts of the job's events that contain a message with one of these codes."""
         rows = self.client.rows(self.id, "events")
         return list(dict.fromkeys(row["text"] for row in rows if has_code(row["text_parts"], codes)))

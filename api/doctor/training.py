@@ -14,6 +14,7 @@ from statistics import mean
 from api.client import Job, Result
 from api.doctor.errors import CheckFailed, CheckSkipped
 from api.doctor.jobs import Json, Launcher, Trial, has_code
+from workers.common.messages.codes import Code
 from workers.recipes import finetune
 from workers.tools import tiny_model
 from workers.tools.workload import reference
@@ -22,7 +23,7 @@ TOLERANCES = {"fp32": 0.01, "fp16": 0.02, "bf16": 0.1}
 """Largest relative deviation of a loss from the reference. That of fp32 allows for matmuls in TF32 or HF32."""
 LOSS_SCALE = 128
 """A fixed scale, because dynamic scaling may skip steps that the reference makes."""
-NO_BF16 = ("device_no_bf16", "device_no_bf16_kernels")
+NO_BF16 = (Code.DEVICE_NO_BF16, Code.DEVICE_NO_BF16_KERNELS)
 ELASTIC = {"initial": 2, "min": 1, "max": 2}
 TARGETS = {"cpu": "CPU", "npu": "Ascend", "gpu": "GPU"}
 THROUGHPUT_WIDTHS = 256, 1024, 4096
@@ -129,7 +130,7 @@ class TrainingChecks:
             baseline = trial.finish()
             losses = _read_losses(trial)
             check_learning(baseline, losses)
-            kernels = trial.list_events("fused_used", "fused_unused") or ["no fused kernel applies"]
+            kernels = trial.list_events(Code.FUSED_USED, Code.FUSED_UNUSED) or ["no fused kernel applies"]
         with self._launcher.launch("finetune_two_ranks", 2, finetune.FOLDER, conformance="off", **fields) as trial:
             compare_results(trial.finish(), baseline)
         training = f"LoRA in {precision} lowers the loss from {losses[0]:.2f} to {losses[-1]:.2f}"

@@ -13,6 +13,7 @@ from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Re
 from api.finetune.request import count_model_copies
 from api.finetune.reward_checks import check_answers, check_reasoning, check_reward, create_reward_test
 from api.finetune.source_checks import SourceAccess
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
@@ -62,7 +63,7 @@ def _check_rollouts(spec: JobFields, params: Params, files: Mapping[str, Path]) 
     with refusing("reward"):
         for reward in params.reward:
             check_reward(reward, files, has_own_python=bool(spec.python))
-    notes = [Reason.of("rewards_not_run")] if params.reward else []
+    notes = [Reason.of(Code.REWARDS_NOT_RUN)] if params.reward else []
     count = math.ceil(batch / _find_rollout_batch_size(spec, params))
     copies = count_model_copies(spec)
     return [*notes, Reason.of("rollouts_few_batches", count=count, copies=copies)] if count < copies else notes

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from api.finetune.pretrain_request import S3_SECRETS
 from api.finetune.report import PhasePlan, Plan, SourcePlan
 from workers.common.errors import ProgramError, StorageUnavailable, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.storage.config import is_s3
@@ -30,9 +31,11 @@ from workers.tokens.pinning import JobFiles, explain_added, take_inventory
 from workers.tokens.prefetch import map_concurrently
 from workers.tokens.vocabulary import Source
 
-PATH_DEPENDENT = frozenset({"tokens_not_found", "tokens_path_denied", "tokens_path_failed", "tokens_file_missing"})
+PATH_DEPENDENT = frozenset(
+    {Code.TOKENS_NOT_FOUND, Code.TOKENS_PATH_DENIED, Code.TOKENS_PATH_FAILED, Code.TOKENS_FILE_MISSING}
+)
 """Errors that one machine can have although the training nodes do not."""
-KEY_DEPENDENT = frozenset({"tokens_s3_denied", "tokens_s3_expired"})
+KEY_DEPENDENT = frozenset({Code.TOKENS_S3_DENIED, Code.TOKENS_S3_EXPIRED})
 """Errors that the user's own keys can have although the team's do not."""
 OUTAGE_SECONDS = 3
 READ_SECONDS = 10

@@ -7,6 +7,7 @@ verify the rest.
 from collections.abc import Iterable
 
 from service.store.checkpoints import CheckpointRow
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import StartFrom
@@ -47,6 +48,7 @@ def explain_earlier_start(asked: StartFrom | None, start: Checkpoint, rows: Iter
 def explain_ignored_start(start: Checkpoint) -> list[Reason]:
     """Return a warning if the checkpoint is of a script in dataset sink mode, which not even a new job resumes."""
     status = start.manifest["head"].get("resume") or {}
-    if not status.get("is_sink", status.get("problem") == compact("heard_resume_sink")):  # 0.6.0 has only the problem
+    has_sink_problem = status.get("problem") == compact(Code.HEARD_RESUME_SINK)  # 0.6.0 has only the problem
+    if not status.get("is_sink", has_sink_problem):
         return []
-    return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of("heard_resume_sink"))]
+    return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of(Code.HEARD_RESUME_SINK))]

@@ -57,6 +57,7 @@ from service.control.state.job import Generation, GenerationState, Job, Phase, S
 from service.control.state.membership import find_trained_ranks, forms_grid, get_last_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_mesh_positions
+from workers.common.messages.codes import TEXT_PREFIX, Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.wire.reports import RankReport, Restored, merge_notes
 from workers.numerics.grid import needs_grid
@@ -148,7 +149,9 @@ def _start_or_queue(draft: Draft, offer: Offer, secret: Callable[[], str]) -> No
         if degraded is None:
             if offer.is_head and job.queued_at is None:  # the job gets its ticket (see scheduling/ordering.py)
                 draft.job = replace(job, queued_at=draft.now)
-            draft.explain("WAITING", Reason.of("needs", ranks=job.min_ranks, room=describe_capacity(draft, offer.text)))
+            draft.explain(
+                "WAITING", Reason.of(Code.NEEDS, ranks=job.min_ranks, room=describe_capacity(draft, offer.text))
+            )
             return
         draft.job = degraded
         count = degraded.spec.layout.ranks
@@ -218,7 +221,7 @@ def _leave_draining_nodes(draft: Draft) -> bool:
     if draft.live.addresses or not ranks:  # ranks that have their plan may be training, and are evicted gracefully
         return False
     why = notices[draft.live.hosts[ranks[0]]].why
-    end_stopped_generation(draft, Reason.of("leaves", rank=ranks[0], why=why))
+    end_stopped_generation(draft, Reason.of(Code.LEAVES, rank=ranks[0], why=why))
     return True
 
 
@@ -283,7 +286,9 @@ def _select_notes(reports: list[RankReport], *, is_first: bool) -> list[Reason]:
         return [*map(Reason.recognize, merge_notes(reports))]
     notes = dict.fromkeys(note for report in reports for note in report.notes)
     return [
-        note for note in map(Reason.recognize, notes) if kind_of(note).startswith(("tokens_added_ignored", "text_"))
+        note
+        for note in map(Reason.recognize, notes)
+        if kind_of(note).startswith((Code.TOKENS_ADDED_IGNORED, TEXT_PREFIX))
     ]
 
 

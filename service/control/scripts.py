@@ -24,6 +24,7 @@ from service.control.regroup.planning import plan_generation
 from service.control.scheduling.claims import Offer
 from service.control.state.membership import get_last_report
 from service.control.state.observation import Reporting
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, is_repeat
 
 
@@ -91,7 +92,7 @@ def _list_stop_reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
         yield stop
     for host in draft.hosts:
         if host.leaves and host.number in live.hosts:
-            yield Reason.of("leaves", rank=live.hosts.index(host.number), why=host.leaves)
+            yield Reason.of(Code.LEAVES, rank=live.hosts.index(host.number), why=host.leaves)
     if (move := accept_move(draft, offer)) is not None:
         yield move
     missing = job.target - len(live.hosts)

@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import Literal, NamedTuple
 
 from service.control.state.job import Phase
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of
 
 MIN_WAIT_FOR_NODES = timedelta(minutes=1)
@@ -138,13 +139,13 @@ def _list_probes(runs: Sequence[Run]) -> list[Run]:
 
 
 def _lacks_metric(run: Run) -> bool:
-    return run.has_evaluated_without_metric or kind_of(run.cause) == "trial_metric_missing"
+    return run.has_evaluated_without_metric or kind_of(run.cause) == Code.TRIAL_METRIC_MISSING
 
 
 def _is_metric_in_doubt(runs: Sequence[Run]) -> bool:
     """Return whether a job lacks the metric, and none has reached its first rung with it."""
     has_value = any(score.value is not None for run in runs for score in run.scores)
-    has_diverged = any(kind_of(run.cause) == "trial_not_finite" for run in runs)
+    has_diverged = any(kind_of(run.cause) == Code.TRIAL_NOT_FINITE for run in runs)
     return any(map(_lacks_metric, runs)) and not (has_value or has_diverged)
 
 

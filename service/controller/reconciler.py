@@ -57,6 +57,7 @@ from service.errors import Fenced, LeaseLost, StoreUnavailable, StoreUnwritable
 from service.store.jobs import Versioned
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Plan
 
@@ -288,7 +289,7 @@ class Reconciler:
             self._queue.add_at(job, None, now + STARTUP_POLL_INTERVAL)  # the task's end enqueues the job earlier
         except DiskUnwritable as error:
             self._observer.note_blocked(job, now)
-            why = Reason.of("disk_awaited", why=error)
+            why = Reason.of(Code.DISK_AWAITED, why=error)
             if self._queue.back_off(job, why, now, max_delay=INITIAL_BACKOFF):
                 self._report_trouble(job, why, now)
         except Fenced:

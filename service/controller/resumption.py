@@ -18,6 +18,7 @@ from service.control.state.observation import Seen
 from service.controller.stores import Stores
 from service.store.checkpoints import CheckpointRow
 from workers.common.errors import StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, abridge, kinds_in
 from workers.common.storage.deferred import complete_copies
 from workers.common.storage.interface import Storage
@@ -155,7 +156,7 @@ def _select_last_number(verified: int, reported: Iterable[int]) -> int:
 
 def list_tried(stores: Stores, job: str, started: Generation, seen: Seen) -> dict[int, bool]:
     """Map the checkpoints that a restarted job's ranks have tried to whether they fell back from it."""
-    have_all_failed = "refused_checkpoints" in kinds_in(started.cause)
+    have_all_failed = Code.REFUSED_CHECKPOINTS in kinds_in(started.cause)
     if started.seal is None or (started.from_step is None and not have_all_failed):
         return {}
     reports = find_trained_ranks(started, seen)

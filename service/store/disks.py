@@ -8,6 +8,7 @@ from typing import Any, Literal
 from service.control.state.job import Phase
 from service.store.reserve import fill_reserve
 from service.store.rows import columns_of, message_from
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import MIN_FREE_BYTES, measure_disk, names_disk, probe_disk
 
@@ -77,5 +78,5 @@ def add_disk_problem(status: dict[str, Any], problem: Reason) -> dict[str, Any]:
     reason = message_from(status, "reason")
     if names_disk(reason):
         return status
-    shown = columns_of("reason", Reason.of("disk_status", cause=problem, why=reason))
+    shown = columns_of("reason", Reason.of(Code.DISK_STATUS, cause=problem, why=reason))
     return status | shown | {"steps_per_second": None, "seconds_left": None}

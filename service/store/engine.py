@@ -29,6 +29,7 @@ from service.store.postgres import READ_ONLY, Component, begin_on_server, create
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from service.store.text import build_cleaner, clean_text_parameters, to_json
 from service.store.utc import Utc
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.release import RELEASE
 from workers.common.storage.disks import probe_disk
@@ -247,11 +248,11 @@ def _translate_errors(engine: Engine) -> Iterator[None]:
 def _explain_refused_write(error: BaseException | None, folder: Path | None) -> Reason:
     """Return the cause of a driver's error if writes are refused. SQLite has no codes for quotas and mounts."""
     if folder is None:
-        reasons = {POSTGRES_DISK_FULL: Reason.of("database_disk_full"), READ_ONLY: Reason.of("database_read_only")}
+        reasons = {POSTGRES_DISK_FULL: Reason.of("database_disk_full"), READ_ONLY: Reason.of(Code.DATABASE_READ_ONLY)}
         return reasons.get(getattr(error, "sqlstate", ""), NOTHING)
     name = getattr(error, "sqlite_errorname", "")
     if name == "SQLITE_FULL":
-        return Reason.of("disk_full", folder=str(folder))
+        return Reason.of(Code.DISK_FULL, folder=str(folder))
     return probe_disk(folder) if name.startswith(("SQLITE_IOERR", "SQLITE_READONLY", "SQLITE_CANTOPEN")) else NOTHING
 
 

@@ -7,6 +7,7 @@ import sqlalchemy as sa
 from service.control.lifecycle.ending import SUSPENDED
 from service.store import tables as t
 from service.store.rows import columns_of, message_from
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 
@@ -36,5 +37,5 @@ def with_suspension(row: dict[str, Any]) -> dict[str, Any]:
     rest = {name: value for name, value in row.items() if name not in ("suspension", "suspension_parts")}
     if row["suspension"] is None:
         return rest
-    reason = Reason.of("suspended_status", cause=message_from(row, "suspension"), why=message_from(row, "reason"))
+    reason = Reason.of(Code.SUSPENDED_STATUS, cause=message_from(row, "suspension"), why=message_from(row, "reason"))
     return rest | columns_of("reason", reason)

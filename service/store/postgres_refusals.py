@@ -17,22 +17,24 @@ import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_attempts, make_conninfo
 
-EXHAUSTED = "database_connections_exhausted"
+from workers.common.messages.codes import Code
+
+EXHAUSTED = Code.DATABASE_CONNECTIONS_EXHAUSTED
 MISTAKES = {
-    "database_password_refused": r":  28P01: |(password|SASL) authentication failed|no password supplied",
-    "database_missing": r':  3D000: |database ".*" does not exist|no such database',
-    "database_role_refused": (
+    Code.DATABASE_PASSWORD_REFUSED: r":  28P01: |(password|SASL) authentication failed|no password supplied",
+    Code.DATABASE_MISSING: r':  3D000: |database ".*" does not exist|no such database',
+    Code.DATABASE_ROLE_REFUSED: (
         r':  28000: (?!.*pg_hba)|role ".*" does not exist|not permitted to log in|no such user|authentication failed'
     ),
-    "database_host_refused": r":  28000: |pg_hba\.conf (entry|rejects)",
-    "database_connect_denied": r":  42501: |permission denied for database",
-    "database_tls_failed": r"certificate|does not support SSL",
-    "database_url_invalid": r"invalid (connection option|\w+ value|integer value|port number)",
+    Code.DATABASE_HOST_REFUSED: r":  28000: |pg_hba\.conf (entry|rejects)",
+    Code.DATABASE_CONNECT_DENIED: r":  42501: |permission denied for database",
+    Code.DATABASE_TLS_FAILED: r"certificate|does not support SSL",
+    Code.DATABASE_URL_INVALID: r"invalid (connection option|\w+ value|integer value|port number)",
 }
 """Patterns by message code. Some of the English ones are PgBouncer's."""
 OUTAGES = {
     EXHAUSTED: r":  53300: |too many (clients|connections)|connection slots are reserved|no more connections",
-    "database_read_only": r"session is read-only|hot standby mode",
+    Code.DATABASE_READ_ONLY: r"session is read-only|hot standby mode",
     "database_unreachable": r":  57P03: |the database system is",
 }
 CAUSES = MISTAKES | OUTAGES

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from service.errors import StoreUnavailable, Unsupported
 from service.store.postgres import choose_options, create_postgres_engine
 from service.store.postgres_refusals import MISTAKES, diagnose_refusal
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 
 SETUP = sa.text("""
@@ -25,7 +26,7 @@ def check_url(url: str) -> Reason:
     try:
         engine = create_postgres_engine(url, None, client_encoding="utf8")  # the driver cannot decode SQL_ASCII
     except (sa.exc.ArgumentError, ValueError, ImportError) as error:  # its message may have a part of the password
-        raise Unsupported(Reason.of("database_url_invalid", why=type(error).__name__)) from None
+        raise Unsupported(Reason.of(Code.DATABASE_URL_INVALID, why=type(error).__name__)) from None
     try:
         with engine.connect() as connection:
             return _check_setup(connection.execute(SETUP).one())
@@ -39,7 +40,7 @@ def check_url(url: str) -> Reason:
 def explain_refusal(message: str, options: Mapping[str, Any]) -> Unsupported | StoreUnavailable:
     """Return the error for libpq's message about a failed connection with these options."""
     code, why = diagnose_refusal(message, options)
-    reason = Reason.of(code) if code == "database_read_only" else Reason.of(code, why=why)
+    reason = Reason.of(code) if code == Code.DATABASE_READ_ONLY else Reason.of(code, why=why)
     return Unsupported(reason) if code in MISTAKES else StoreUnavailable(reason)
 
 
@@ -55,4 +56,4 @@ def _check_setup(setup: sa.Row[Any]) -> Reason:
         if setup.encoding == "SQL_ASCII" or not setup.is_installed:
             raise Unsupported(why)
         return why  # an existing installation must still start after an upgrade
-    return Reason.of("database_read_only") if setup.is_read_only else NOTHING
+    return Reason.of(Code.DATABASE_READ_ONLY) if setup.is_read_only else NOTHING

@@ -32,6 +32,7 @@ from service.store.sources import find_sources, list_other_sources_metrics
 from service.store.summary import Summary, summarize
 from service.store.trial_jobs import SWEEP, TRIAL_NUMBER, summarize_sweeps, with_trial
 from workers.common.jobfolder.command import is_plain_script
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
 
@@ -437,8 +438,8 @@ def _sum_training_seconds(generations: Sequence[Generation], until: datetime) ->
 
 def _explain_missing_verdict(row: Mapping[str, Any]) -> Reason | None:
     if (STORED_DEFAULTS | row["spec"])["conformance"] == "off" and not is_plain_script(row["spec"]):
-        return Reason.of("conformance_skipped", why=Reason.of("conformance_off"))
-    if Phase(row["phase"]).is_terminal and (row["conformance_parts"] or {}).get("kind") == "conformance_running":
+        return Reason.of(Code.CONFORMANCE_SKIPPED, why=Reason.of("conformance_off"))
+    if Phase(row["phase"]).is_terminal and (row["conformance_parts"] or {}).get("kind") == Code.CONFORMANCE_RUNNING:
         return Reason.of("conformance_unfinished")
     return None
 

@@ -12,6 +12,7 @@ from service.errors import NotFound
 from service.store.engine import reading
 from service.store.rows import generation_from
 from service.store.tables import events, generations, jobs
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 Rows = list[dict[str, Any]]
@@ -41,7 +42,7 @@ def load_discarded_steps(connection: Connection, ids: Sequence[str]) -> defaultd
     discarded: defaultdict[str, list[range]] = defaultdict(list)
     query = sa.select(events.c.job, events.c.text_parts).where(events.c.job.in_(ids), events.c.kind == "ANOMALY")
     for job, parts in connection.execute(query) if ids else ():
-        if parts and parts["kind"] in ("anomaly_skipped", "anomaly_rolled_back"):
+        if parts and parts["kind"] in (Code.ANOMALY_SKIPPED, Code.ANOMALY_ROLLED_BACK):
             last = int(parts["values"]["step"])
             discarded[job].append(range(int(parts["values"].get("first", last)), last + 1))
     return discarded

@@ -15,6 +15,7 @@ from service.store.engine import reading, writing
 from service.store.secret_key import SecretKey, ensure_key, load_key
 from service.store.tables.identity import team_secrets
 from service.store.teams import TEAM_NAMES, require_team
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 
@@ -85,7 +86,7 @@ class SecretStore:
         try:
             key = load_key(self._home)
         except Unsupported:
-            return msgspec.structs.replace(work, secret_errors=dict.fromkeys(names, "secret_key_unreadable"))
+            return msgspec.structs.replace(work, secret_errors=dict.fromkeys(names, Code.SECRET_KEY_UNREADABLE.value))
         values = {name: value for name in names if name in rows and (value := _decrypt(key, rows[name])) is not None}
         unavailable = [name for name in names if name not in values]
         errors = {name: "secret_undecryptable" if name in rows else "secret_missing" for name in unavailable}

@@ -38,6 +38,7 @@ from service.store.reserve import spending_reserve
 from service.store.rows import columns_of, message_from
 from service.store.tables.sweeps import sweeps, trials
 from service.store.webhook_outbox import enqueue_sweep_end
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, kinds_in
 from workers.common.spec.model import JobSpec
 from workers.numerics.metrics import EVALUATION_PREFIX
@@ -56,7 +57,7 @@ RUNS = (
 ACTIVE_SWEEPS = sa.select(sweeps).filter_by(outcome="").order_by(sweeps.c.created)
 NODE_COLUMNS = "id", "name", "total", "is_alive", "closed", "labels"
 MAX_METRICS_LISTED = 20
-UNUSED_PARAMETER = {"heard_note_meant", "heard_note_unnamed"}
+UNUSED_PARAMETER = {Code.HEARD_NOTE_MEANT, Code.HEARD_NOTE_UNNAMED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,7 +279,7 @@ class SweepStore(Repository):
             value = find_last_value(connection, run.job, metric, best_step or held_step)
         if value is not None and math.isfinite(value):
             return replace(run, scores=(*run.scores, Score(step, value, checkpoint_step)))
-        cause = Reason.of("trial_not_finite", name=metric, value=value, step=checkpoint_step)
+        cause = Reason.of(Code.TRIAL_NOT_FINITE, name=metric, value=value, step=checkpoint_step)
         if value is None:
             with reading(self._bulk) as connection:
                 cause = _describe_missing_metric(metric, find_names(connection, run.job))
@@ -291,7 +292,7 @@ def _has_trained_and_evaluated(names: Collection[str]) -> bool:
 
 def _describe_missing_metric(metric: str, names: Sequence[str]) -> Reason:
     listed = abridge(names, MAX_METRICS_LISTED) or Reason.of("no_metrics")
-    return Reason.of("trial_metric_missing", name=metric, names=listed)
+    return Reason.of(Code.TRIAL_METRIC_MISSING, name=metric, names=listed)
 
 
 def _write_run(connection: Connection, sweep: str, old: Run, new: Run, now: datetime) -> None:

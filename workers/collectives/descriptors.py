@@ -3,6 +3,7 @@
 import resource
 
 from workers.common.errors import UnfitNode
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 DEFAULT_LIMIT = 1024
@@ -18,6 +19,6 @@ def reserve_descriptors(peers: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DEFAULT_LIMIT + PER_PEER * peers
     if hard < MIN_SPARE + 2 * peers:
-        raise UnfitNode(Reason.of("open_file_limit", count=peers, limit=hard, wanted=wanted))
+        raise UnfitNode(Reason.of(Code.OPEN_FILE_LIMIT, count=peers, limit=hard, wanted=wanted))
     if soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), hard))

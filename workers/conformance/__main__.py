@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from workers.common.collector import freeze_imports
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.processes import end_with_parent
 from workers.common.storage.retrying import open_job_storage
@@ -42,7 +43,7 @@ def check(request: ReferenceRequest, target: Path) -> None:
     if survey.exists():
         compare(request, survey, target)
     elif not target.exists():
-        _write_verdict(target, skip(get_layout(request.recording), Reason.of("conformance_crashed", code=code)))
+        _write_verdict(target, skip(get_layout(request.recording), Reason.of(Code.CONFORMANCE_CRASHED, code=code)))
 
 
 def write_survey(request: ReferenceRequest, survey: Path, target: Path) -> None:

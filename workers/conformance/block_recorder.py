@@ -7,6 +7,7 @@ from functools import partial
 
 import msgspec
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.blocks.executor import BlockExecutor
 from workers.compute.engine.executor import MicroBatch
@@ -100,7 +101,7 @@ class BlockRecorder(Recorder):
         if unknown := sorted(name for name in self._read if self._inventory.find(self._parameters[name]) is None):
             return Reason.of("conformance_unknown_parameter", name=unknown[0])
         if sum(item.recorded_bytes for item in self._scope.blocks) > self._spare_bytes:
-            return Reason.of("conformance_no_memory")
+            return Reason.of(Code.CONFORMANCE_NO_MEMORY)
         return super()._find_skip_reason(index)
 
     def _observe(self, batch: MicroBatch, observer: PassRecorder) -> MicroBatch:

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
 from workers.common.scratch import find_scratch
 from workers.common.storage.interface import Storage
@@ -62,7 +63,7 @@ class Checker:
         announce: Callable[[Reason], None],
         notes: Iterable[str] = (),
     ) -> None:
-        warnings = (note for note in notes if kind_of(note) == "note_explicit_graph")
+        warnings = (note for note in notes if kind_of(note) == Code.NOTE_EXPLICIT_GRAPH)
         self._warning = next((Reason(note, parts_of(note)) for note in warnings), None)
         self._work = work
         self._inventory = inventory
@@ -212,7 +213,7 @@ class Checker:
             if is_new:
                 workers = Reason.of("conformance_script_workers", workers=self._work.shards)
                 self._announce(
-                    Reason.of("conformance_running", layout=workers if self._work.elastic_script else layout)
+                    Reason.of(Code.CONFORMANCE_RUNNING, layout=workers if self._work.elastic_script else layout)
                 )
             verdict = self._check(recording) if is_new else self._verdicts[layout]
             recordings.put_verdict(self._storage, self._work.job, verdict)
@@ -239,7 +240,7 @@ class Checker:
         try:
             verdict = check_recording(self._work, recording, recordings.read_recording(self._storage, recording))
         except (OSError, msgspec.DecodeError) as error:
-            return skip(recordings.get_layout(recording), Reason.of("conformance_error", error=str(error)))
+            return skip(recordings.get_layout(recording), Reason.of(Code.CONFORMANCE_ERROR, error=str(error)))
         if verdict.outcome != "failed":
             return verdict
         if self._work.elastic_script:
@@ -290,15 +291,15 @@ def _explain_verified(folder: Path, work: Work) -> Reason:
 
 def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
     """Add the consequence and a remedy to a difference."""
-    if kind_of(verdict.reason) == "conformance_default_graph":  # it has both
+    if kind_of(verdict.reason) == Code.CONFORMANCE_DEFAULT_GRAPH:  # it has both
         return verdict
     if kinds_in(verdict.reason) & DATA_DIFFERENCES:
         remedy = Reason.of("conformance_remedy_data")
-    elif "conformance_update" in kinds_in(verdict.reason):
+    elif Code.CONFORMANCE_UPDATE in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_update")
-    elif "conformance_sampler" in kinds_in(verdict.reason):
+    elif Code.CONFORMANCE_SAMPLER in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_sampler")
-    elif "conformance_in_block" in kinds_in(verdict.reason):
+    elif Code.CONFORMANCE_IN_BLOCK in kinds_in(verdict.reason):
         remedy = Reason.of("conformance_remedy_block")
     elif verdict.layout != name_layout(Layout()):
         remedy = Reason.of("conformance_remedy_layout")

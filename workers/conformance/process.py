@@ -16,6 +16,7 @@ import psutil
 
 from workers.common import entry_points
 from workers.common.error_text import log_error, summarize
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.processes import end_with_parent, running_child
 from workers.common.scratch import find_scratch
@@ -37,12 +38,22 @@ MAX_ACCELERATOR_SECONDS = 720
 NICENESS = 5
 POLL_SECONDS = 0.05
 MAX_OUTPUT_CHARACTERS = 4000
-NO_MEMORY = Reason.of("conformance_no_memory")
+NO_MEMORY = Reason.of(Code.CONFORMANCE_NO_MEMORY)
 DATA_DIFFERENCES = frozenset(
-    {"conformance_data", "conformance_batch", "conformance_columns", "conformance_omitted", "conformance_leak"}
+    {
+        Code.CONFORMANCE_DATA,
+        Code.CONFORMANCE_BATCH,
+        Code.CONFORMANCE_COLUMNS,
+        Code.CONFORMANCE_OMITTED,
+        Code.CONFORMANCE_LEAK,
+    }
 )
-ERRORS = frozenset({"conformance_error", "conformance_script_error", "conformance_crashed"})
-SAME_IN_GRAPH_MODE = DATA_DIFFERENCES | {"conformance_no_memory", "conformance_constant_noise", "conformance_update"}
+ERRORS = frozenset({Code.CONFORMANCE_ERROR, Code.CONFORMANCE_SCRIPT_ERROR, Code.CONFORMANCE_CRASHED})
+SAME_IN_GRAPH_MODE = DATA_DIFFERENCES | {
+    Code.CONFORMANCE_NO_MEMORY,
+    Code.CONFORMANCE_CONSTANT_NOISE,
+    Code.CONFORMANCE_UPDATE,
+}
 """The results that a second process in graph mode would repeat. The first has already compiled a differing update."""
 _initial_environment: dict[str, str] = {}
 
@@ -71,7 +82,7 @@ def describe_error(error: Exception, work: Work) -> Reason:
     log_error(error, work.code, is_script=bool(work.elastic_script))
     # Hosts mask secrets in logs, but verdicts are stored as they are.
     text = "" if work.secrets else summarize(str(error)).partition("\n")[0][:300]
-    code = "conformance_script_error" if work.elastic_script else "conformance_error"
+    code = Code.CONFORMANCE_SCRIPT_ERROR if work.elastic_script else Code.CONFORMANCE_ERROR
     return Reason.of(code, error=f"{type(error).__name__}: {text}".rstrip(": "))
 
 
@@ -129,11 +140,11 @@ def _compare(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     if fits:
         verdict = _run_reference(ReferenceRequest(work, recording, "pynative"), deadline)
     if work.execution != "graph":  # only then can `build` run without allocating the weights
-        lacks_memory = "conformance_no_memory" in kinds_in(verdict.reason)
+        lacks_memory = Code.CONFORMANCE_NO_MEMORY in kinds_in(verdict.reason)
         if lacks_memory:
             return _run_reference(ReferenceRequest(work, recording, "streamed"), deadline)
         return verdict
-    if "conformance_update_modes_differ" in kinds_in(verdict.reason):
+    if Code.CONFORMANCE_UPDATE_MODES_DIFFER in kinds_in(verdict.reason):
         return msgspec.structs.replace(verdict, outcome="skipped")
     if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
@@ -146,7 +157,7 @@ def _combine(pynative: Verdict, graph: Verdict, *, is_default: bool) -> Verdict:
     if pynative.outcome != "failed" or graph.outcome == "failed":
         return graph
     if is_default:
-        text = Reason.of("conformance_default_graph", layout=graph.layout, difference=pynative.reason)
+        text = Reason.of(Code.CONFORMANCE_DEFAULT_GRAPH, layout=graph.layout, difference=pynative.reason)
         return make_verdict(graph.layout, "failed", text)
     text = Reason.of("conformance_modes_differ", result=graph.reason, difference=pynative.reason)
     return make_verdict(graph.layout, "skipped", text)
@@ -186,7 +197,7 @@ def _run_reference(request: ReferenceRequest, deadline: float, *, may_repeat: bo
 
 def _explain_to_script(why: Reason) -> Reason:
     """Replace the message about a limit, whose remedy is for programs."""
-    if kind_of(why) == "conformance_crashed":
+    if kind_of(why) == Code.CONFORMANCE_CRASHED:
         return why
     return Reason.of("conformance_script_memory" if why == NO_MEMORY else "conformance_script_time")
 
@@ -204,7 +215,7 @@ def _watch(run: "subprocess.Popen[bytes]", work: Work, deadline: float) -> Reaso
         if time.monotonic() > deadline:
             return Reason.of("conformance_timeout", seconds=_select_timeout(work))
         time.sleep(POLL_SECONDS)
-    return NO_MEMORY if run.returncode == -signal.SIGKILL else Reason.of("conformance_crashed", code=run.returncode)
+    return NO_MEMORY if run.returncode == -signal.SIGKILL else Reason.of(Code.CONFORMANCE_CRASHED, code=run.returncode)
 
 
 def _measure_usage(process: psutil.Process) -> tuple[int, float]:

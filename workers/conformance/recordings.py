@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 import xxhash
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import conformance_folder
@@ -461,7 +462,7 @@ def make_verdict(layout: str, outcome: str, text: Reason) -> Verdict:
 
 def skip(layout: str, why: str) -> Verdict:
     """Return the verdict on a layout that was not checked."""
-    return make_verdict(layout, "skipped", Reason.of("conformance_skipped", why=why))
+    return make_verdict(layout, "skipped", Reason.of(Code.CONFORMANCE_SKIPPED, why=why))
 
 
 def put_verdict(storage: Storage, job: str, verdict: Verdict) -> None:

@@ -18,6 +18,7 @@ import numpy as np
 from mindspore.dataset import transforms, vision
 from mindspore.dataset.engine import datasets as operations
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.data.seeding import preserving_generators, seed_sample
 
@@ -81,7 +82,7 @@ def pair_operators(root: Any, read_row: RowReader) -> tuple[Operators, list[Reas
             code = _decide_pairing(group, inputs)
             columns = ", ".join("+".join(use.columns) for use in group)
             notes.append(Reason.of(code, operator=group[0].kind, columns=columns))
-            if code == "note_paired_operators":
+            if code == Code.NOTE_PAIRED_OPERATORS:
                 _share_draw(group, paired)
     return paired, list(dict.fromkeys(notes))
 
@@ -92,7 +93,7 @@ def _decide_pairing(group: Sequence[Use], inputs: dict[Columns, list[Any]]) -> s
     are_copies = all(len(each) == len(first) and all(map(np.array_equal, first, each)) for each in others)
     if are_copies and not any(ANNOTATION.search(name) for use in group for name in use.columns):
         return "note_independent_views"
-    return "note_paired_operators" if _agree_in_mindspore(group) else "note_unpaired_operators"
+    return Code.NOTE_PAIRED_OPERATORS if _agree_in_mindspore(group) else "note_unpaired_operators"
 
 
 def _share_draw(group: Sequence[Use], paired: Operators) -> None:

@@ -15,6 +15,7 @@ from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as operations
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.data.batching import BATCHES, Batcher, BatchInfo
 from workers.data.nodes import ColumnNode, Rows, SubsetNode
@@ -183,7 +184,7 @@ class Pipeline:
     @property
     def is_order_overridden(self) -> bool:
         """Whether the job shuffles rows that the pipeline yields in a fixed order, and no other note says so."""
-        is_noted = "note_sampler_order" in map(kind_of, self.list_notes())
+        is_noted = Code.NOTE_SAMPLER_ORDER in map(kind_of, self.list_notes())
         return self._shuffle and not is_noted and not has_random_order(self.original)
 
     @property
@@ -196,7 +197,7 @@ class Pipeline:
         """Whether its operations, apart from the sources' samplers, drop or pair anything."""
         return (
             len(self) != self._builder.count(self._root)
-            or "note_paired_operators" in map(kind_of, self.list_notes())
+            or Code.NOTE_PAIRED_OPERATORS in map(kind_of, self.list_notes())
             or depends_on_order(self._root)
         )
 

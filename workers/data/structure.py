@@ -15,6 +15,7 @@ import numpy as np
 from mindspore.dataset.engine import datasets as operations
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.data import samplers
 from workers.data.batching import BATCHES, BatchNode, count_batches
@@ -356,7 +357,7 @@ class TreeBuilder:
         """Say that the job shuffles the output of a sampler whose order may be meant to form the batches."""
         for sampler in chain[-1:]:
             if isinstance(sampler, ds.Sampler | ds.PKSampler):
-                self._add_note(Reason.of("note_sampler_order", sampler=samplers.name_sampler(sampler)))
+                self._add_note(Reason.of(Code.NOTE_SAMPLER_ORDER, sampler=samplers.name_sampler(sampler)))
 
     def _run_chain(self, dataset: Any, count: int) -> SamplerChain:
         """Run the first `count` samplers of a source."""

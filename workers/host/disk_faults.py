@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import names_disk, probe_disk
 from workers.common.wire.protocol import Work
@@ -39,7 +40,7 @@ def attribute_failure(failure: Failure, problem: Reason, *, is_own_write: bool) 
         problem = Reason.of("disk_lacked_space")
     if not problem or failure.kind in CONCLUSIVE_KINDS:
         return failure
-    return replace(failure, kind="storage", summary=Reason.of("failed_on_disk", cause=problem, why=failure.summary))
+    return replace(failure, kind="storage", summary=Reason.of(Code.FAILED_ON_DISK, cause=problem, why=failure.summary))
 
 
 def attribute_crash(end: Exit, problem: Reason, step: int) -> Failure | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import ProgramError, StorageError, UnfitNode, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.release import RELEASE
 from workers.common.storage.retrying import DELAYS, RETRY_SECONDS
@@ -133,7 +134,7 @@ class Host(ABC):
         reported = NOTHING
         while problem := probe_job_disks(self._work, self._scratch):
             if problem != reported:
-                self._update_report(rank=RankReport(trouble=Reason.of("disk_awaited", why=problem)))
+                self._update_report(rank=RankReport(trouble=Reason.of(Code.DISK_AWAITED, why=problem)))
                 reported = problem
             time.sleep(RETRY_SECONDS)
         if reported:
@@ -195,6 +196,6 @@ def _require_secrets(work: Work) -> None:
     """Raise an error if the controller could not provide a secret. Only an unreadable key file is retried."""
     if work.secret_errors:
         why = Reason.all([Reason.of(code, name=name) for name, code in work.secret_errors.items()])
-        if "secret_key_unreadable" in work.secret_errors.values():
+        if Code.SECRET_KEY_UNREADABLE in work.secret_errors.values():
             raise StorageError(why)
         raise ProgramError(why)

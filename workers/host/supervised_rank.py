@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.disks import measure_disk, probe_disk
 from workers.common.wire.activity import read_page
@@ -190,7 +191,7 @@ class SupervisedRank:
             return
         self._probed_at = time.monotonic()
         problem = probe_disk(self.process.folder)
-        trouble = problem and Reason.of("scratch_unwritable", why=problem)
+        trouble = problem and Reason.of(Code.SCRATCH_UNWRITABLE, why=problem)
         if trouble == self._scratch_trouble:
             return
         if problem:

@@ -9,6 +9,7 @@ import platform
 import numpy as np
 
 from workers.common.errors import UnfitNode
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE
 
@@ -42,7 +43,7 @@ def select_target(target: str | None = None) -> str:
     supported = list_targets()
     target = target or os.environ.get(KERNEL_TARGET_VARIABLE) or supported[0]
     if target not in supported:
-        raise UnfitNode(Reason.of("kernel_target_unsupported", target=target, targets=", ".join(supported)))
+        raise UnfitNode(Reason.of(Code.KERNEL_TARGET_UNSUPPORTED, target=target, targets=", ".join(supported)))
     return target
 
 
@@ -53,9 +54,9 @@ def load_library(target: str | None = None) -> ctypes.CDLL:
     path = build.locate_library(target)
     try:
         if not build.is_current(target):
-            raise UnfitNode(Reason.of("kernels_not_built", path=path))
+            raise UnfitNode(Reason.of(Code.KERNELS_NOT_BUILT, path=path))
         # The baseline target calls fmaf, and the libraries name no dependencies.
         ctypes.CDLL("libm.so.6", ctypes.RTLD_GLOBAL)
         return ctypes.CDLL(str(path))
     except OSError as error:
-        raise UnfitNode(Reason.of("kernels_not_loaded", path=path, why=error)) from error
+        raise UnfitNode(Reason.of(Code.KERNELS_NOT_LOADED, path=path, why=error)) from error

@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import AnomalyPolicy
 from workers.common.wire.reports import StepCounts
@@ -182,9 +183,9 @@ class Anomaly:
         if self.subject == "weights":
             return Reason.of("anomaly_diverged", step=self.step, why=self.why, kept=self.restore_step)
         if self.action == "skip":
-            return Reason.of("anomaly_skipped", **facts)
+            return Reason.of(Code.ANOMALY_SKIPPED, **facts)
         if self.action == "rollback":
-            return Reason.of("anomaly_rolled_back", **facts, kept=self.restore_step, first=self.restore_step + 1)
+            return Reason.of(Code.ANOMALY_ROLLED_BACK, **facts, kept=self.restore_step, first=self.restore_step + 1)
         if self.remedy is not None:
             return Reason.of("anomaly_ends_job", **facts, kept=self.restore_step, remedy=self.remedy)
         if policy.action == "fail":
@@ -387,7 +388,7 @@ def describe_new_level(history: History, policy: AnomalyPolicy, reading: StepRea
     if not _has_lasted(history) or not reading.is_finite:
         return None
     spike = _find_spike(history, policy, reading)
-    return spike and Reason.of("anomaly_new_level", step=reading.step, why=spike[1], count=len(history.spikes))
+    return spike and Reason.of(Code.ANOMALY_NEW_LEVEL, step=reading.step, why=spike[1], count=len(history.spikes))
 
 
 def add_step(history: History, policy: AnomalyPolicy, reading: StepReading, anomaly: Anomaly | None) -> History:

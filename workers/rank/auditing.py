@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 
 from workers.common.errors import Corruption
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.common.wire.forks import CORRUPTION_FILE
@@ -198,13 +199,13 @@ class Auditor(Hook):
         hosts = tuple(self._generation.plan.members[rank].host for rank in attribution.ranks)
         facts = {"what": what, "ranks": ", ".join(map(str, attribution.ranks)), "hosts": ", ".join(map(str, hosts))}
         if attribution.has_other_samples:
-            why = Reason.of("corruption_samples", trusted=trusted, **facts)
+            why = Reason.of(Code.CORRUPTION_SAMPLES, trusted=trusted, **facts)
             return Corruption(why, trusted, other_samples_hosts=hosts)
         if not attribution.is_permanent:
             return Corruption(Reason.of("corruption_transient", trusted=trusted, **facts), trusted)
         # A rank that has not yet agreed with these peers may differ in its Python state, rather than in its hardware.
         if rank_state.work.audit and not self._has_passed:
-            why = Reason.of("corruption_suspected", trusted=trusted, **facts)
+            why = Reason.of(Code.CORRUPTION_SUSPECTED, trusted=trusted, **facts)
             return Corruption(why, trusted, outvoted_hosts=hosts)
         return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from workers.common.errors import WireError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.disks import names_disk
 from workers.common.storage.retrying import is_vague, names_data
@@ -163,7 +164,7 @@ class HostChannel:
                 self._report_trouble()
             return
         if names_disk(why):
-            code = "disk_awaited"
+            code: str = Code.DISK_AWAITED
         elif self.report.lived:
             code = "checkpoints_delayed"
         else:

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from workers.common.errors import DivergenceError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
@@ -119,7 +120,7 @@ def find_start(headers: Sequence[Header], dp_group: Sequence[int] | None = None)
     digests = {headers[rank].state for rank in holders}
     if len(digests) > 1:
         names = ", ".join(f"rank {rank}: {headers[rank].state.hex()[:12]}" for rank in holders)
-        raise DivergenceError(Reason.of("refused_states", step=step, names=names))
+        raise DivergenceError(Reason.of(Code.REFUSED_STATES, step=step, names=names))
     behind = tuple(rank for rank in dp_group if headers[rank].applied != step)
     return Start(step, tuple(holders), behind)
 

@@ -45,6 +45,7 @@ from typing import Literal
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import DivergenceError, ProgramError, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
@@ -144,7 +145,7 @@ class Trainer:
             return "left"
         except DivergenceError as error:
             # Replicas whose states differ at the same step count as a failed audit.
-            if self.rank_state.work.audit and kind_of(Reason.from_error(error)) == "refused_states":
+            if self.rank_state.work.audit and kind_of(Reason.from_error(error)) == Code.REFUSED_STATES:
                 what = Reason.of("audit_state", step=self.rank_state.state.step)
                 raise self._auditor.make_corruption_error(FaultAttribution(), what) from error
             raise

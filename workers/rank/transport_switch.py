@@ -23,6 +23,7 @@ from workers.collectives.links import listen
 from workers.collectives.side_channel import Ranks
 from workers.collectives.transport import Communicator
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, is_simulated
 from workers.common.wire.hccl import COMMANDS, allows_stream_waits, check_rank_count, decide_hccl, name_mesh
@@ -157,7 +158,7 @@ class TransportSwitch(Hook):
             cause = cause or error
         if cause is not None:
             why = str(fault).strip().partition("\n")[0]
-            raise DeviceUnusable(Reason.of("hccl_device_unusable", cause=cause, why=why)) from None
+            raise DeviceUnusable(Reason.of(Code.HCCL_DEVICE_UNUSABLE, cause=cause, why=why)) from None
 
     def _decide(self, size: int) -> None:
         """Choose the transport, and begin the set-up. Only conditions that all members share may skip the exchange."""
@@ -233,20 +234,20 @@ class TransportSwitch(Hook):
         self._setup_seconds += min(now - self._compared_at, step_timeout)
         self._compared_at = now
         timeout = SETUP_SHARE * step_timeout
-        return Reason.of("hccl_setup_timeout", seconds=f"{timeout:g}") if self._setup_seconds > timeout else NOTHING
+        return Reason.of(Code.HCCL_SETUP_TIMEOUT, seconds=f"{timeout:g}") if self._setup_seconds > timeout else NOTHING
 
     def _give_up(self, hccl: HcclGroup, why: Reason) -> None:
         HISTORY.failed_setups += 1
         seconds = choose_retry_seconds(HISTORY.failed_setups)
         self._retry_at = time.monotonic() + seconds
         self._steps_since_failure = 0
-        failure = Reason.of("hccl_setup_failed", why=why, count=HISTORY.failed_setups)
+        failure = Reason.of(Code.HCCL_SETUP_FAILED, why=why, count=HISTORY.failed_setups)
         self._refuse(Reason.all([failure, Reason.of("hccl_setup_retry", seconds=seconds)]))
         hccl.close()
         try:
             hccl.confirm_device()
         except DeviceUnusable as error:  # the code keeps the restarted job from HCCL
-            raise DeviceUnusable(Reason.of("hccl_broken", why=[why, Reason.from_error(error)])) from None
+            raise DeviceUnusable(Reason.of(Code.HCCL_BROKEN, why=[why, Reason.from_error(error)])) from None
 
     def _refuse(self, why: Reason) -> None:
         self._generation.transport.refusal = why
@@ -291,7 +292,7 @@ def _find_obstacle(work: Work) -> Reason:
     if work.npu < 1:
         return Reason.of("transport_needs_whole_npus")
     if not adds_like_host(np.dtype(np.float32)):
-        return Reason.of("transport_other_sums")
+        return Reason.of(Code.TRANSPORT_OTHER_SUMS)
     if not addresses_views() or not probe_compute_stream():
         return Reason.of("transport_no_addresses")
     try:

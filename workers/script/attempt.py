@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.interface import Storage
@@ -129,15 +130,15 @@ class Attempt:
             return NOTHING
         stops_unsaved = is_stopping and not keeper.has_saved()
         if keeper.loaded is not None and stops_unsaved:
-            return Reason.of("own_checkpoint_unchanged")
+            return Reason.of(Code.OWN_CHECKPOINT_UNCHANGED)
         if keeper.loaded is not None or self.has_moved_start:
-            return Reason.of("own_checkpoint_loaded")
+            return Reason.of(Code.OWN_CHECKPOINT_LOADED)
         if stops_unsaved and not keeper.has_earlier_checkpoints:
-            return Reason.of("own_checkpoints_none")
+            return Reason.of(Code.OWN_CHECKPOINTS_NONE)
         rule = Reason.of("own_checkpoints_rule", folder=KEPT_FOLDER, suffixes=", ".join(CHECKPOINT_SUFFIXES))
         has_trained = self.has_begun_training or (is_stopping and not stops_unsaved)
         is_ignored = has_trained and keeper.has_earlier_checkpoints
-        return Reason.of("own_checkpoints_ignored", rule=rule) if is_ignored else rule
+        return Reason.of(Code.OWN_CHECKPOINTS_IGNORED, rule=rule) if is_ignored else rule
 
     def _update_rerun(self, *, is_stopping: bool = False) -> None:
         """Repeat a RERUN event if more is known about the script's own checkpoints."""
@@ -147,7 +148,7 @@ class Attempt:
     def announce_own_loop(self) -> None:
         """Warn that a script trains without any of Muster's hooks. A hook that follows retracts the warning."""
         if not self.has_hooks and not self._announced:
-            self.announce(compact("heard_resume_left_alone", compact("heard_resume_own_loop")), reruns=True)
+            self.announce(compact("heard_resume_left_alone", compact(Code.HEARD_RESUME_OWN_LOOP)), reruns=True)
 
     def retry(self, write: Callable[[], Result]) -> Result:
         """Repeat a write while the storage is full or unavailable, as checkpoints do."""

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from workers.common.error_text import log_error
 from workers.common.errors import WorkerError
 from workers.common.jobfolder.command import TOKENIZE_SCRIPT, is_tokenizing
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import is_remote
@@ -259,7 +260,7 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
 def _warning_of_rerun(attempt: Attempt) -> Iterator[None]:
     """Warn of a rerun that no training call reports: a requested one, or that of a loop which prints no loss."""
     if attempt.work.resume == "script":
-        attempt.announce(compact("heard_resume_left_alone", compact("heard_resume_requested")), reruns=True)
+        attempt.announce(compact("heard_resume_left_alone", compact(Code.HEARD_RESUME_REQUESTED)), reruns=True)
     timer = threading.Timer(OWN_LOOP_SECONDS, attempt.announce_own_loop)
     timer.daemon = True
     timer.start()

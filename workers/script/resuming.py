@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 
 from workers.common.errors import StorageError
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.numerics.epochs import Place, convert_place
@@ -46,7 +47,7 @@ class Resumer:
         self._generation = 0
         """The generation of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
         self._is_restoring = attempt.work.resume != "script"
-        self.problem = "" if self._is_restoring else compact("heard_resume_requested")
+        self.problem = "" if self._is_restoring else compact(Code.HEARD_RESUME_REQUESTED)
         """Why the rest of this attempt cannot be restored exactly."""
         self.is_left_alone = not self._is_restoring
         """Whether the script is rerun even if resuming is forced."""
@@ -73,7 +74,7 @@ class Resumer:
         self._state = None
         self.job_step = job_step
         if call.is_sink:
-            self.problem = compact("heard_resume_sink")
+            self.problem = compact(Code.HEARD_RESUME_SINK)
             self.is_left_alone = True
         elif joined < self._ranks:
             self.problem = self.problem or compact("heard_resume_independent_ranks")
@@ -146,14 +147,14 @@ class Resumer:
     def _detect_own_resume(self, call: Call, stored: Stored | None) -> str:
         is_overridden = self._attempt.work.resume == "muster"
         if self._files.stale_read and not is_overridden:
-            code = "heard_resume_reads_and_restarts" if self._has_first_weights else "heard_resume_reads_own_output"
+            code = "heard_resume_reads_and_restarts" if self._has_first_weights else Code.HEARD_RESUME_READS_OWN_OUTPUT
             return compact(code, self._files.stale_read)
         if stored is None:
             return ""
         before = stored.snapshot
         has_moved = (before.start.epoch, before.start.step) != (call.start.epoch, call.start.step)
         has_other_start = has_moved and not is_overridden
-        return compact("heard_resume_other_request") if before.epochs != call.epochs or has_other_start else ""
+        return compact(Code.HEARD_RESUME_OTHER_REQUEST) if before.epochs != call.epochs or has_other_start else ""
 
     def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
         snapshot = stored.snapshot
@@ -164,7 +165,7 @@ class Resumer:
         own_problem = snapshot.problem or self._find_mismatch(call, snapshot) or self._find_renamed(stored) or failure
         why = agree_on_reason(own_problem or doubt, self._gather)
         if why and not is_forced:
-            if why.startswith((compact("heard_resume_other_inputs"), compact("heard_resume_other_output"))):
+            if why.startswith((compact(Code.HEARD_RESUME_OTHER_INPUTS), compact(Code.HEARD_RESUME_OTHER_OUTPUT))):
                 self.problem = why  # the next restart would differ in the same way
             self._report_rerun(why)
             return None
@@ -216,9 +217,9 @@ class Resumer:
         if snapshot.ranks != self._ranks or self._state is None:
             return ""
         if (snapshot.inputs, snapshot.start) != (self._inputs, call.start):
-            return compact("heard_resume_other_inputs")
+            return compact(Code.HEARD_RESUME_OTHER_INPUTS)
         missing = set(snapshot.path_parts) - self._state.strings
-        return compact("heard_resume_other_output", max(missing, key=len)) if missing else ""
+        return compact(Code.HEARD_RESUME_OTHER_OUTPUT, max(missing, key=len)) if missing else ""
 
     def _find_renamed(self, stored: Stored) -> str:
         """Return why an earlier release's snapshot is unusable, if it has parameters under names that are unknown."""

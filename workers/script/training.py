@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import Save, Saver, assign, should_postpone
@@ -357,11 +358,11 @@ class Training:
             text = compact("heard_resume_left_alone", problem)
         elif self._reruns(problem):
             may_be_elastic = len(self._places) == 1  # an elastic script makes one call
-            text = compact("heard_resume_reruns_call" if may_be_elastic else "heard_resume_reruns", problem)
+            text = compact(Code.HEARD_RESUME_RERUNS_CALL if may_be_elastic else Code.HEARD_RESUME_RERUNS, problem)
         elif problem or seeks_inexactly:
             text = compact("heard_resume_inexact", problem or compact("heard_resume_seeks"))
         elif not self._places:
-            text = compact("heard_resume_custom_loop")
+            text = compact(Code.HEARD_RESUME_CUSTOM_LOOP)
         else:
             text = compact("heard_resume_resumes") if is_seekable else compact("heard_resume_replays")
         self._attempt.announce(text, reruns=self._reruns(problem))

@@ -15,6 +15,7 @@ from os.path import commonprefix
 from typing import Any
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.text.omissions import CALL_TEXT, OmissionFinder
 from workers.text.prompts import Prompt
@@ -59,7 +60,7 @@ class ChatRenderer:
         self._omissions = OmissionFinder(sandbox, sandbox.source + chat)
         *contexts, tail = chat.split(ANSWER)
         if len(contexts) != 2 or not all(PROMPT in context for context in contexts):
-            raise ProgramError(Reason.of("text_template_omits", field="messages"))
+            raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_OMITS, field="messages"))
         header, *gaps = (text.rpartition(PROMPT)[2] for text in (prompt, *contexts))
         openings = [gap.removeprefix(commonprefix([gap, header])) for gap in gaps]  # noqa: RUF071 - not paths
         self._openings = sorted(openings, key=len, reverse=True)
@@ -104,7 +105,7 @@ class ChatRenderer:
         has_all_answers = skeleton.count(ANSWER) == len(conversation.trained)
         omitted = self._omissions.list_omitted(call, text, skeleton, has_all_answers=has_all_answers)
         if feature := next((each for each in omitted if each != CALL_TEXT), None):
-            raise ProgramError(Reason.of("text_template_omits", field=feature))
+            raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_OMITS, field=feature))
         ending = self._select_ending(messages[-1])
         spans = self._locate_answers(conversation, call, marked, skeleton, ending)
         return Rendering(text + ending, spans, CALL_TEXT in omitted)
@@ -115,7 +116,7 @@ class ChatRenderer:
         call = {"messages": prompt.messages, "tools": prompt.tools}
         omitted = self._omissions.list_omitted(call, text, text, has_all_answers=False)
         if feature := next((each for each in omitted if each != CALL_TEXT), None):
-            raise ProgramError(Reason.of("text_template_omits", field=feature))
+            raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_OMITS, field=feature))
         return text
 
     def _select_ending(self, last: Message) -> str:

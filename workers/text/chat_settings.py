@@ -14,6 +14,7 @@ from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.jobfolder.names import did_you_mean
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.text.omissions import OmissionFinder
 from workers.text.readers.record import SURROGATE, Record, find_field
@@ -66,7 +67,7 @@ def _require_system(sandbox: TemplateSandbox, messages: list[Message]) -> None:
     try:
         omitted = OmissionFinder(sandbox, "").list_omitted(call, "", "", has_all_answers=False)
     except ProgramError as error:
-        if "text_template_failed" not in kinds_in(Reason.from_error(error)):
+        if Code.TEXT_TEMPLATE_FAILED not in kinds_in(Reason.from_error(error)):
             raise
         sandbox.render(call | {"messages": messages[1:]})  # raises if the system message is not the cause
         raise ProgramError(Reason.of("text_system_unsupported")) from error

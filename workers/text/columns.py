@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.text.readers.record import Record, find_field, is_missing
 
@@ -49,7 +50,7 @@ class ColumnMap:
             self._seen.add(_fold(old))
             if new in sources:
                 names = {"first": repr(sources[new]), "second": repr(matches[0])}
-                raise ProgramError(Reason.of("text_columns_collide", where=record.location, field=new, **names))
+                raise ProgramError(Reason.of(Code.TEXT_COLUMNS_COLLIDE, where=record.location, field=new, **names))
             sources[new] = matches[0]
         return sources
 
@@ -70,7 +71,7 @@ class ColumnMap:
             if is_expected and new not in record.used and find_field(record, (new,)):
                 used = ", ".join(map(repr, sorted(record.used)))
                 names = {"column": repr(old), "field": new, "used": used}
-                raise ProgramError(Reason.of("text_column_unread", where=record.location, **names))
+                raise ProgramError(Reason.of(Code.TEXT_COLUMN_UNREAD, where=record.location, **names))
 
     def list_absent(self, *, is_complete: bool) -> list[str]:
         """Return the names that no record had. After all records, a column to rename raises ProgramError instead."""

@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
@@ -53,7 +54,7 @@ LARGE_STEP_GROWTH = 1.5
 MIN_PACK_DOCUMENTS = 2
 """Packing saves little unless this many documents fit."""
 PREVIEW_PROMPTS = 100
-DROP_CODES = ("text_dropped_long", "text_dropped_empty", "prompts_dropped_long")
+DROP_CODES = (Code.TEXT_DROPPED_LONG, Code.TEXT_DROPPED_EMPTY, Code.PROMPTS_DROPPED_LONG)
 LOCATION = struct.Struct("<3q")
 """A document's file, its line or row, and whether that is a row."""
 
@@ -289,7 +290,7 @@ def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: Te
         return options
     source = read_source(Path(options.template))
     if not source:
-        raise ProgramError(Reason.of("text_template_omits", field="messages"))
+        raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_OMITS, field="messages"))
     return replace(options, template=source)
 
 
@@ -419,7 +420,7 @@ def _open_dataset(
         skipped=summary.skipped.numbers,
         is_corrected=summary.is_corrected,
         is_corrected_since_0_4=summary.is_corrected_since_0_4,
-        is_corrected_since_0_5="text_columns_copied" in summary.warnings,
+        is_corrected_since_0_5=Code.TEXT_COLUMNS_COPIED in summary.warnings,
         _has_large_steps=growth >= LARGE_STEP_GROWTH,
     )
 
@@ -460,7 +461,7 @@ def _open_prompts(tokens: Path, index: Path, tokenizer: Path | None, options: Te
         skipped=summary.skipped.numbers,
         folder=tokenizer,
         locate_prompt=located.locate_sample,
-        is_corrected_since_0_5="text_columns_copied" in summary.warnings,
+        is_corrected_since_0_5=Code.TEXT_COLUMNS_COPIED in summary.warnings,
     )
 
 

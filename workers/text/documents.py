@@ -17,6 +17,7 @@ import numpy as np
 import xxhash
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.progress import STARTUP
 from workers.text.chat import (
@@ -185,9 +186,9 @@ class Summary:
         """Count a document, and return whether each of its sequences has a token to train on after truncation."""
         kept = [int(np.count_nonzero(tokens[1 : length + 1] >= 0)) for tokens in sequences]
         if any((tokens[length + 1 :] >= 0).any() for tokens in sequences):
-            self.warn("text_truncated" if all(kept) else "text_dropped_long", record)
+            self.warn("text_truncated" if all(kept) else Code.TEXT_DROPPED_LONG, record)
         elif not all(kept):
-            self.warn("text_dropped_empty", record)
+            self.warn(Code.TEXT_DROPPED_EMPTY, record)
         if all(kept):
             self.documents += 1
             self.tokens += sum(min(len(tokens), length) for tokens in sequences)
@@ -330,7 +331,7 @@ class DocumentEncoder(ExitStack):
         self.summary.records += 1
         self.summary.skipped.add(record, error)
         # Earlier releases kept such a record if the template had rendered the feature in one before it.
-        self.summary.is_corrected_since_0_4 |= "text_template_omits" in kinds_in(Reason.from_error(error))
+        self.summary.is_corrected_since_0_4 |= Code.TEXT_TEMPLATE_OMITS in kinds_in(Reason.from_error(error))
 
     def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
         needs_records = self._options.pairs or self._options.prompts

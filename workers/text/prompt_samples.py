@@ -13,6 +13,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.expected_answers import ANSWER_COLUMNS, select_answer_column
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.data.ragged import RaggedArray
 from workers.numerics.state import Array
@@ -144,7 +145,7 @@ class PromptEncoder(DocumentEncoder):
         ids, payload = sequences
         summary = self.summary
         if not 0 < len(ids) <= self._options.length:
-            summary.warn("prompts_dropped_long" if len(ids) else "text_dropped_empty", record)
+            summary.warn(Code.PROMPTS_DROPPED_LONG if len(ids) else Code.TEXT_DROPPED_EMPTY, record)
             return None
         summary.documents += 1
         summary.tokens += len(ids)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.text import schemas
 from workers.text.chat_settings import parse_variables
@@ -25,7 +26,7 @@ from workers.text.schemas import Message
 ANSWER_FIELDS = {"solution", "rejected_response", *schemas.ANSWER_FIELDS, *schemas.TARGET_FIELDS}.union(*PAIR_FIELDS)
 MAX_EVALUATION_PROMPTS = 16
 FIELD_NOTES = {
-    "text_columns_copied": attrgetter("copied"),
+    Code.TEXT_COLUMNS_COPIED: attrgetter("copied"),
     "text_fields_joined": attrgetter("joined"),
     "text_nulls_kept": attrgetter("kept_nulls"),
     "text_nulls_removed": attrgetter("removed_nulls"),

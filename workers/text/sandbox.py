@@ -13,6 +13,7 @@ from typing import Any
 
 from workers.common import entry_points
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
 from workers.text.schemas import Message
@@ -84,7 +85,7 @@ class TemplateSandbox:
             return dict(json.loads(line))
         code = self._process.wait()
         if code != -signal.SIGPROF:  # which is the CPU time limit
-            raise ProgramError(Reason.of("text_template_exit", code=code))
+            raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_EXIT, code=code))
         return {}
 
     def _send(self, value: object) -> None:
@@ -97,9 +98,9 @@ class TemplateSandbox:
 def _read_texts(reply: Mapping[str, Any]) -> list[str]:
     if "error" in reply:
         why = reply["error"][:300].encode(errors="replace").decode()
-        raise ProgramError(Reason.of("text_template_failed", why=why))
+        raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_FAILED, why=why))
     if not reply:
-        raise ProgramError(Reason.of("text_template_limit", seconds=MAX_CPU_SECONDS, size=MAX_MEMORY_BYTES >> 20))
+        raise ProgramError(Reason.of(Code.TEXT_TEMPLATE_LIMIT, seconds=MAX_CPU_SECONDS, size=MAX_MEMORY_BYTES >> 20))
     return list(reply["texts"])
 
 

@@ -9,10 +9,13 @@ from itertools import groupby
 from typing import Any
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, error_code, kinds_in
 from workers.text.readers.record import Record
 
-NEVER_SKIPPED = frozenset({"text_columns_collide", "text_column_unread", "text_template_limit", "text_template_exit"})
+NEVER_SKIPPED = frozenset(
+    {Code.TEXT_COLUMNS_COLLIDE, Code.TEXT_COLUMN_UNREAD, Code.TEXT_TEMPLATE_LIMIT, Code.TEXT_TEMPLATE_EXIT}
+)
 """Mistakes in the options, and failures that depend on the machine: all nodes must skip the same records."""
 MAX_LISTED_RANGES = 200
 

@@ -11,6 +11,7 @@ import obstore
 from obstore.exceptions import PreconditionError
 
 from workers.common.errors import ProgramError, StorageRefused, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, parts_of
 from workers.common.storage.config import JobS3Config, Timeouts
 from workers.common.storage.s3 import S3Storage
@@ -22,10 +23,10 @@ from workers.tokens.stores import AccessDenied, Entry, FileChanged
 
 CONCURRENT_LISTINGS = 16
 MESSAGE_CODES = {
-    "s3_denied": "tokens_s3_denied",
-    "s3_expired": "tokens_s3_expired",
-    "s3_path_style": "tokens_s3_path_style",
-    "s3_wrong_region": "tokens_s3_wrong_region",
+    Code.S3_DENIED: Code.TOKENS_S3_DENIED,
+    Code.S3_EXPIRED: Code.TOKENS_S3_EXPIRED,
+    Code.S3_PATH_STYLE: "tokens_s3_path_style",
+    Code.S3_WRONG_REGION: "tokens_s3_wrong_region",
 }
 """Replacements for the messages whose remedies are options of the installation."""
 _FIRST_USER: list[int] = []
@@ -79,7 +80,7 @@ class Bucket:
                 if response is not None and _is_unchanged(entry, _describe(response.meta)):
                     return bytes(read_body(self._config, entry.key, response))
         except FileNotFoundError:
-            raise FileChanged(Reason.of("tokens_file_missing", file=self.root + entry.key)) from None
+            raise FileChanged(Reason.of(Code.TOKENS_FILE_MISSING, file=self.root + entry.key)) from None
         raise FileChanged(Reason.of("tokens_file_modified", file=self.root + entry.key))
 
     def write(self, key: str, chunks: Iterable[bytes]) -> None:
@@ -112,7 +113,7 @@ class Bucket:
             raise StorageUnavailable(_reword(error)) from None
         except StorageRefused as error:
             why = _reword(error)
-            is_denied = why.parts is not None and why.parts["kind"] == "tokens_s3_denied"
+            is_denied = why.parts is not None and why.parts["kind"] == Code.TOKENS_S3_DENIED
             raise (AccessDenied if is_denied else ProgramError)(why) from None
 
 

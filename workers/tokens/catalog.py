@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.progress import STARTUP
 from workers.tokens import bin_headers, datatrove, megatron, npy
@@ -392,7 +393,7 @@ def _search_end_token(catalog: Catalog, token: int, read: Reader) -> list[Reason
     if has_token((first, span[:FIRST_SEARCHED_TOKENS])) or any(map_concurrently(has_token, windows)):
         return []
     count = sum(len(span) for _, span in windows)
-    return [Reason.of("tokens_end_missing", token=token, count=f"{count:,}", file=first.data.name)]
+    return [Reason.of(Code.TOKENS_END_MISSING, token=token, count=f"{count:,}", file=first.data.name)]
 
 
 def _list_windows(files: Sequence[TokenFile]) -> Iterator[tuple[TokenFile, range]]:

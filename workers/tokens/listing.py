@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.tokens.locations import File, Location
 from workers.tokens.manifest import MANIFEST_FILE, PART_FILE, SKIPPED_FILE, TOKENIZER_FOLDER, UNFINISHED_FILE
@@ -198,7 +199,7 @@ def _pair_files(files: list[File], nearby: Nearby) -> dict[Location, Candidate]:
         candidate = _find_companions(file, nearby)
         for each in filter(None, (candidate.data, candidate.index, candidate.metadata)):
             if each.version == BROKEN_LINK:
-                raise ProgramError(Reason.of("tokens_file_missing", file=str(each)))
+                raise ProgramError(Reason.of(Code.TOKENS_FILE_MISSING, file=str(each)))
         found[candidate.data.location] = candidate
     return found
 
@@ -248,7 +249,7 @@ def _is_tokenizer_output(location: Location, nearby: Nearby) -> bool:
 
 def _explain_empty(location: Location, selected: list[File]) -> Reason:
     if not selected:
-        return Reason.of("tokens_not_found", location=str(location))
+        return Reason.of(Code.TOKENS_NOT_FOUND, location=str(location))
     return Reason.of(
         "tokens_other_files", location=str(location), files=abridge([f.location.name for f in selected], 3)
     )

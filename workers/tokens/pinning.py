@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, kind_of
 from workers.common.storage.corpora import CATALOG_FILE, INHERITED_FILE, corpora_folder
 from workers.common.storage.interface import Storage
@@ -263,7 +264,7 @@ class Corpus:
                 return
             found = stale.location.stat()
             if found is None and _is_unmounted(stale.location):
-                raise _blame_node(Reason.of("tokens_file_missing", file=stamp.name))
+                raise _blame_node(Reason.of(Code.TOKENS_FILE_MISSING, file=stamp.name))
             if found == stale:  # reading it again would fail again
                 raise _refuse_change(Reason.of("tokens_file_modified", file=stamp.name))
             copy = _check_comparable(stamp, found)
@@ -295,7 +296,7 @@ def take_inventory(locations: Sequence[Location], access: JobFiles, inherited: C
 
 def explain_added(names: Sequence[str]) -> list[Reason]:
     """Return the note on ignored files, if there are any."""
-    return [Reason.of("tokens_added_ignored", files=abridge(names, 3))] if names else []
+    return [Reason.of(Code.TOKENS_ADDED_IGNORED, files=abridge(names, 3))] if names else []
 
 
 def _list_anew(locations: Sequence[Location], access: JobFiles) -> Inventory:
@@ -325,7 +326,7 @@ def _find_pinned_on_node(locations: Sequence[Location], access: JobFiles, catalo
         return _find_pinned(locations, access, catalog)
     except ProgramError as error:
         why = Reason.from_error(error)
-        if kind_of(why) == "tokens_not_found" and not any(each.store.is_remote for each in locations):
+        if kind_of(why) == Code.TOKENS_NOT_FOUND and not any(each.store.is_remote for each in locations):
             raise _blame_node(why) from None
         raise
 
@@ -353,7 +354,7 @@ def _blame_node(why: Reason) -> StorageError:
 def _find_change(stamp: Stamp, file: File | None) -> Reason | None:
     """Return why a file cannot have the pinned content, as far as its listing tells."""
     if file is None:
-        return Reason.of("tokens_file_missing", file=stamp.name)
+        return Reason.of(Code.TOKENS_FILE_MISSING, file=stamp.name)
     if file.size != stamp.size:
         return Reason.of("tokens_file_resized", file=stamp.name, size=file.size, pinned=stamp.size)
     return None

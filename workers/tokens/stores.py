@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from workers.common.errors import DiskUnwritable, ProgramError, StorageError, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 
@@ -121,7 +122,7 @@ class FileSystem:
                         data += more
                     found = _describe(entry.key, os.fstat(file.fileno()))
             except ABSENT:
-                raise FileChanged(Reason.of("tokens_file_missing", file=f"/{entry.key}")) from None
+                raise FileChanged(Reason.of(Code.TOKENS_FILE_MISSING, file=f"/{entry.key}")) from None
         if found != entry or len(data) < size:
             raise FileChanged(Reason.of("tokens_file_modified", file=f"/{entry.key}"))
         return data
@@ -176,8 +177,8 @@ def _translate_errors(key: str) -> Iterator[None]:
         yield
     except OSError as error:
         if isinstance(error, PermissionError) or error.errno == errno.EROFS:
-            raise AccessDenied(Reason.of("tokens_path_denied", path=f"/{key}", why=error.strerror)) from None
-        why = Reason.of("tokens_path_failed", path=f"/{key}", why=error.strerror)
+            raise AccessDenied(Reason.of(Code.TOKENS_PATH_DENIED, path=f"/{key}", why=error.strerror)) from None
+        why = Reason.of(Code.TOKENS_PATH_FAILED, path=f"/{key}", why=error.strerror)
         if error.errno in OUTAGE_ERRORS:
             raise StorageUnavailable(why) from None
         raise (StorageError if error.errno == errno.EIO else ProgramError)(why) from None

@@ -12,6 +12,7 @@ from tempfile import mkdtemp
 from typing import Any, NamedTuple
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.data.cache import cached_folder
 from workers.text.tokenizer import Tokenizer
@@ -114,7 +115,7 @@ def _require_occurrence(sources: Mapping[str, Source]) -> None:
     """Raise ProgramError for a source in whose tokens `ctx.token_dataset` has not found the end token."""
     for source in sources.values():
         for note in source.notes:
-            if kind_of(note) == "tokens_end_missing":
+            if kind_of(note) == Code.TOKENS_END_MISSING:
                 raise ProgramError(Reason.of("tokens_check_failed", why=note))
 
 

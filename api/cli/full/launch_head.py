@@ -28,6 +28,7 @@ from service.presence import is_launch_home
 from service.settings import Settings, read_token
 from service.store.references import JobFiles
 from workers.common.errors import StorageError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.common.release import RELEASE, parse_release
 
@@ -127,7 +128,7 @@ def _explain_refusal(state: launch_home.JobState, home: Path) -> Reason:
     job = state.job
     if parse_release(job.rank_release) > parse_release(RELEASE):
         return Reason.of("launch_release_older", job=job.id, trained=job.rank_release, release=RELEASE)
-    return Reason.of("launch_job_paused", job=job.id, folder=str(home)) if job.desired_paused else NOTHING
+    return Reason.of(Code.LAUNCH_JOB_PAUSED, job=job.id, folder=str(home)) if job.desired_paused else NOTHING
 
 
 def _choose_job(
@@ -257,14 +258,14 @@ def _end_allocation(head: Head) -> tuple[int, str]:
     earlier_run = head.progress.last_run
     continuation = _observe_progress(head)
     has_trained = head.progress.last_run > earlier_run
-    if (has_trained or head.lacks_nodes) and kind_of(head.obstacle) == "launch_no_capacity":
+    if (has_trained or head.lacks_nodes) and kind_of(head.obstacle) == Code.LAUNCH_NO_CAPACITY:
         head.obstacle = NOTHING  # the job waits for a node that was lost or never joined
     code, text = _choose_outcome(head, continuation)
     if code == UNFINISHED and head.job is not None:
         launch_home.set_wait_reason(settings, head.job, Reason.of("launch_queued", folder=str(settings.home)))
-    elif isinstance(text, Reason) and head.job is not None and kind_of(text) != "launch_job_paused":
+    elif isinstance(text, Reason) and head.job is not None and kind_of(text) != Code.LAUNCH_JOB_PAUSED:
         launch_home.set_wait_reason(settings, head.job, text)
-    if kind_of(text) == "launch_no_progress" and head.last_reason:
+    if kind_of(text) == Code.LAUNCH_NO_PROGRESS and head.last_reason:
         text = f"{text}\nlast state: {head.last_reason}"
     # Whoever runs the command after a refusal has had a reason to.
     idle = head.progress.idle_allocations if code == UNFINISHED else 0
@@ -301,7 +302,7 @@ def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
         return _describe_end(job, continuation, head.settings.home)
     row = launch_home.load_state(head.settings, job.id).job
     if row.desired_paused:
-        return REFUSED, Reason.of("launch_job_paused", job=job.id, folder=str(head.settings.home))
+        return REFUSED, Reason.of(Code.LAUNCH_JOB_PAUSED, job=job.id, folder=str(head.settings.home))
     if head.obstacle:
         return REFUSED, head.obstacle
     start = continuation.describe()
@@ -309,7 +310,7 @@ def _choose_outcome(head: Head, continuation: Continuation) -> tuple[int, str]:
         start = Reason.all([start, Reason.of("launch_needs_new_home")])
     if not why:
         return UNFINISHED, f"job {job.label} needs another allocation; {start}"
-    return REFUSED, Reason.of("launch_no_progress", job=job.id, why=why, continuation=start)
+    return REFUSED, Reason.of(Code.LAUNCH_NO_PROGRESS, job=job.id, why=why, continuation=start)
 
 
 def _has_ended_without_progress(job: JobFiles) -> bool:
@@ -424,10 +425,10 @@ def _note_obstacle(head: Head, status: Job, waited: float) -> float | None:
     if launch_home.load_state(head.settings, job).job.lacks_files:
         head.obstacle = Reason.of("launch_files_missing", job=job, why=status["reason"], folder=str(head.settings.home))
         return USER_SECONDS
-    if (status["reason_parts"] or {}).get("kind") != "needs":
+    if (status["reason_parts"] or {}).get("kind") != Code.NEEDS:
         return None
     if waited > CAPACITY_SECONDS:  # before that, a node may only be late
-        head.obstacle = Reason.of("launch_no_capacity", job=job, why=status["reason"])
+        head.obstacle = Reason.of(Code.LAUNCH_NO_CAPACITY, job=job, why=status["reason"])
     return CAPACITY_SECONDS
 
 

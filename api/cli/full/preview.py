@@ -25,6 +25,7 @@ from api.finetune.source_checks import PATH_DEPENDENT, SourceAccess
 from api.finetune_options import FILE_OPTIONS, name_inputs
 from api.reward_files import try_rewards
 from service.admission.supply import Supply
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import format_errors
 from workers.common.spec.model import JobFields
@@ -65,7 +66,7 @@ def preview_pretraining_locally(model: str, sources: list[str] | None, options: 
     try:
         return _check_spec(request, choice, files, None)
     except Refusal as error:
-        if choice.is_from_service and kinds_in(error.reason) & {*PATH_DEPENDENT, "hub_no_folder"}:
+        if choice.is_from_service and kinds_in(error.reason) & {*PATH_DEPENDENT, Code.HUB_NO_FOLDER}:
             return None
         raise
 

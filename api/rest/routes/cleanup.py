@@ -20,8 +20,9 @@ from service.control.lifecycle.retention import ClusterRule, Rule
 from service.housekeeping.retention import find_due
 from service.housekeeping.storage_usage import measure_usage
 from service.store.retention import RetentionRules
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.storage.disks import READ_ONLY, probe_disk
+from workers.common.storage.disks import probe_disk
 
 router = APIRouter()
 MAX_DAYS = 36_500
@@ -94,7 +95,7 @@ def refuse_read_only_disks(back: Backend) -> None:
     for purpose, folder in back.disks.folders.items():
         if back.disks.holds_jobs(purpose):
             problem = probe_disk(folder)
-            if kind_of(problem) == READ_ONLY:
+            if kind_of(problem) == Code.DISK_READ_ONLY:
                 raise Problem(503, Reason.of("deletion_refused", why=problem))
 
 

@@ -49,6 +49,7 @@ from service.backend import Backend
 from workers.common.errors import CannotIsolate
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.aliases import AliasError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
@@ -59,9 +60,9 @@ from workers.isolation.sandbox import open_sandbox
 from workers.numerics.numeric_class import has_legacy_text
 from workers.recipes.finetune import FOLDER
 
-NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
+NODE_DEPENDENT = frozenset({Code.HUB_NO_FOLDER, Code.HUB_OFFLINE, Code.HUB_UNAVAILABLE, Code.HUB_GATED})
 """Errors that the API's machine can have although the training nodes do not."""
-TOKEN_DEPENDENT = frozenset({"hub_gated", "hub_no_model"})
+TOKEN_DEPENDENT = frozenset({Code.HUB_GATED, Code.HUB_NO_MODEL})
 """Errors that the job's HF_TOKEN secret may resolve. The API does not use it."""
 MAX_DOWNLOAD_BYTES = 256 << 20
 """A larger file in an object store is checked only by the job, because the client is waiting."""

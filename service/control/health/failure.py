@@ -12,6 +12,7 @@ from service.control.health.reported import AuditedHosts, read_audited_hosts
 from service.control.state.job import Generation, PastFailure
 from service.control.state.membership import quote_losses
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, identify, kind_of, kinds_in
 from workers.common.wire.reports import Exit, Failure, RankReport, Stuck
 
@@ -20,27 +21,24 @@ REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezv
 STRANDED = "STRANDED"
 """A rank exited because another's failure interrupted its HCCL transfer. Its node is healthy, so it counts as lost."""
 ATTRIBUTED_KINDS = {
-    "hccl_device_unusable": STRANDED,
-    "failed_on_disk": "DISK",
-    "device_out_of_memory": "MEMORY",
-    "device_error": "RANK_CRASH",
+    Code.HCCL_DEVICE_UNUSABLE: STRANDED,
+    Code.FAILED_ON_DISK: "DISK",
+    Code.DEVICE_OUT_OF_MEMORY: "MEMORY",
+    Code.DEVICE_ERROR: "RANK_CRASH",
 }
 """By message code. Like a segmentation fault, a device's error may come from the node or from the program."""
 MISCONFIGURATIONS = frozenset(
     {
-        "kernel_target_unsupported",
-        "kernel_version_unknown",
-        "kernels_not_built",
-        "kernels_not_loaded",
-        "open_file_limit",
+        Code.KERNEL_TARGET_UNSUPPORTED,
+        Code.KERNEL_VERSION_UNKNOWN,
+        Code.KERNELS_NOT_BUILT,
+        Code.KERNELS_NOT_LOADED,
+        Code.OPEN_FILE_LIMIT,
     }
 )
 """The message codes of faults in a node's installation or settings. A retry on that node would fail the same way."""
 CORRUPTION = "CORRUPTION"
 """A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
-EXCUSED = "node_fault"
-RETESTED = "node_retested"
-"""The message codes with which a failure is stored if it counts against no retry budget."""
 NO_HOSTS = AuditedHosts()
 EXTERNAL_SIGNALS = (9, 15)
 EXTERNAL_HANGS = ("stopped", "silent", "idle")
@@ -64,14 +62,14 @@ class Cause:
     """Whether it counts against no retry budget."""
 
 
-def excuse(cause: Cause, code: str = EXCUSED) -> Cause:
+def excuse(cause: Cause, code: Code = Code.NODE_FAULT) -> Cause:
     """Return a failure as one that a node explains."""
     return replace(cause, text=Reason.of(code, why=cause.text), is_final=False, is_excused=True)
 
 
 def was_excused(stored: str) -> bool:
     """Return `Cause.is_excused` for the stored cause of a generation."""
-    return kind_of(stored) in (EXCUSED, RETESTED)
+    return kind_of(stored) in (Code.NODE_FAULT, Code.NODE_RETESTED)
 
 
 def find_causes(

@@ -14,6 +14,7 @@ import msgspec
 
 from service.control.state.job import Generation
 from service.control.state.observation import Reporting, Seen, Starting
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.activity import SCRIPT_PHASE
 from workers.common.wire.reports import HostReport, Stuck
@@ -143,7 +144,7 @@ def is_script_working(stuck: Mapping[int, Stuck], seen: Seen) -> bool:
 
 def waits_for_storage(report: HostReport) -> bool:
     """Return whether a rank reports unavailable storage or data. It trains without its scratch folder."""
-    return bool(report.rank.trouble) and kind_of(report.rank.trouble) != "scratch_unwritable"
+    return bool(report.rank.trouble) and kind_of(report.rank.trouble) != Code.SCRATCH_UNWRITABLE
 
 
 def find_stalled_ranks(generation: Generation, seen: Seen, *, reports_waits: bool = True) -> dict[int, Stuck]:

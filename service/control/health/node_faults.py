@@ -7,6 +7,7 @@ from service.control.health.reported import read_unwritable_folder, select_messa
 from service.control.state.features import find_missing_support
 from service.control.state.job import ExclusionKind, Host, Job, Json
 from service.control.state.observation import Seen
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, describe_faults
 from workers.common.wire.reports import HostReport
@@ -57,7 +58,7 @@ def find_refused_device(report: HostReport) -> Reason | None:
     is_before_rank = report.health is None  # afterwards, a job's own code could report any failure
     if failure is None or not is_before_rank:
         return None
-    return next(select_messages(failure.summary, ("device_failed",)), None)
+    return next(select_messages(failure.summary, (Code.DEVICE_FAILED,)), None)
 
 
 def _find_denial(report: HostReport) -> Reason | None:
@@ -65,7 +66,7 @@ def _find_denial(report: HostReport) -> Reason | None:
     failure = report.rank.failure
     if failure is None or report.health is None or not report.health.apart:
         return None
-    return next(select_messages(failure.summary, ("s3_denied",)), None)
+    return next(select_messages(failure.summary, (Code.S3_DENIED,)), None)
 
 
 def _find_misconfiguration(job: Job, report: HostReport) -> Reason | None:
@@ -74,7 +75,7 @@ def _find_misconfiguration(job: Job, report: HostReport) -> Reason | None:
     if failure is None:
         return None
     # A target that the job sets would follow it to each new worker.
-    own = {"kernel_target_unsupported"} if KERNEL_TARGET_VARIABLE in job.spec.environment else set()
+    own = {Code.KERNEL_TARGET_UNSUPPORTED} if KERNEL_TARGET_VARIABLE in job.spec.environment else set()
     return next(select_messages(failure.summary, MISCONFIGURATIONS - own), None)
 
 

@@ -4,10 +4,11 @@ from collections.abc import Collection, Iterator
 from pathlib import PurePath
 from typing import NamedTuple
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in, parts_of, walk
 from workers.common.wire.reports import Failure, RankReport
 
-DISK_CODES = "disk_full", "disk_quota", "disk_read_only"
+DISK_CODES = Code.DISK_FULL, Code.DISK_QUOTA, Code.DISK_READ_ONLY
 """The messages that name an unwritable folder."""
 
 
@@ -31,10 +32,12 @@ def read_audited_hosts(failure: Failure) -> AuditedHosts:
     named = AuditedHosts(failure.faulty_hosts, failure.outvoted_hosts, failure.other_samples_hosts)
     if any(named):
         return named
-    return AuditedHosts((), _parse_hosts(failure, "corruption_suspected"), _parse_hosts(failure, "corruption_samples"))
+    return AuditedHosts(
+        (), _parse_hosts(failure, Code.CORRUPTION_SUSPECTED), _parse_hosts(failure, Code.CORRUPTION_SAMPLES)
+    )
 
 
-def _parse_hosts(failure: Failure, code: str) -> tuple[int, ...]:
+def _parse_hosts(failure: Failure, code: Code) -> tuple[int, ...]:
     messages = (message for message in walk(parts_of(failure.summary)) if message["kind"] == code)
     names = (name for message in messages for name in str(message["values"].get("hosts")).split(", "))
     return tuple(int(name) for name in names if name.isdecimal())
@@ -43,7 +46,7 @@ def _parse_hosts(failure: Failure, code: str) -> tuple[int, ...]:
 def read_unwritable_folder(report: RankReport) -> UnwritableFolder | None:
     """Return the folder for which a rank waits, or on which it has failed."""
     text = report.trouble if report.failure is None else report.failure.summary
-    if not text or kinds_in(text).isdisjoint(("disk_awaited", "failed_on_disk")):
+    if not text or kinds_in(text).isdisjoint((Code.DISK_AWAITED, Code.FAILED_ON_DISK)):
         return None
     problem = next(select_messages(text, DISK_CODES), None)
     if problem is None or problem.parts is None:
@@ -51,6 +54,6 @@ def read_unwritable_folder(report: RankReport) -> UnwritableFolder | None:
     return UnwritableFolder(PurePath(problem.parts["values"]["folder"]), problem)
 
 
-def select_messages(text: str, codes: Collection[str]) -> Iterator[Reason]:
+def select_messages(text: str, codes: Collection[Code]) -> Iterator[Reason]:
     """Yield the parts of a message that have one of these codes, and only plain arguments."""
     return (Reason.of(part["kind"], **part["values"]) for part in walk(parts_of(text)) if part["kind"] in codes)

@@ -17,6 +17,7 @@ from statistics import median_low
 
 from service.control.health.failure import CORRUPTION, Cause
 from service.control.state.job import PastFailure, Snapshot
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import Backoff, JobSpec
 
@@ -166,7 +167,7 @@ def has_hccl_failed(snapshot: Snapshot) -> bool:
 
     A faulty device also causes errors in HCCL's calls, so one of those must repeat without progress. A stall need not.
     """
-    failures = (item for item in snapshot.past if "hccl_broken" in kinds_in(item.cause))
+    failures = (item for item in snapshot.past if Code.HCCL_BROKEN in kinds_in(item.cause))
     broken = _select_row(failures, snapshot.job.step, _count_clean_steps(snapshot, is_rare=True))
     has_repeated = len({item.highest_step for item in broken}) < len(broken)
-    return has_repeated or any("hccl_stalled" in kinds_in(item.cause) for item in broken)
+    return has_repeated or any(Code.HCCL_STALLED in kinds_in(item.cause) for item in broken)

@@ -10,11 +10,9 @@ from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Notice, Seen
 from service.errors import InvalidTransition
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, is_repeat, kinds_in
 from workers.common.spec.model import Layout
-
-FREE_CAPACITY_CODE = "free"
-"""Code of the message that lists free capacity."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +68,7 @@ class Draft:
         is_new = not is_repeat(reason, self.job.reason)
         if is_new:
             kinds = kinds_in(reason)
-            if FREE_CAPACITY_CODE in kinds:
+            if Code.FREE in kinds:
                 is_new = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
         if is_new:

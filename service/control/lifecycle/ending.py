@@ -19,6 +19,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.exclusions import excuse_node_faults
 from service.control.state.job import GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Dead, HostSeen, Reporting
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.wire.reports import StepCounts
 
@@ -173,7 +174,7 @@ def drain(
 
 def paused_at(job: Job, step: int) -> Reason:
     """Return why a paused job waits."""
-    return Reason.of("trial_paused" if job.is_trial else "paused", step=step)
+    return Reason.of("trial_paused" if job.is_trial else Code.PAUSED, step=step)
 
 
 def finish_draining(draft: Draft) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from service.control.health.failure import CORRUPTION, NO_HOSTS, RETESTED, Cause, excuse
+from service.control.health.failure import CORRUPTION, NO_HOSTS, Cause, excuse
 from service.control.health.node_faults import NodeFault, find_failed_device, find_node_fault
 from service.control.health.nodes import DEVICE_RECOVERY, NODE_FAILURE_KINDS, RENEWAL_INTERVAL, has_recovered
 from service.control.health.suspicions import (
@@ -38,6 +38,7 @@ from service.control.scheduling.constraints import fits_without
 from service.control.scheduling.pins import mention_pin
 from service.control.state.job import TRAINS, Exclusion, ExclusionKind, Phase, Suspicion
 from service.control.state.observation import Notice, Seen
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.devices import describe_faults
 
@@ -198,7 +199,7 @@ def _withhold_blame(draft: Draft, cause: Cause, fault: NodeFault) -> Cause:
         return cause
     cause = replace(cause, audited=NO_HOSTS)
     if awaits_retest(draft.job.suspicions, latest):
-        return excuse(cause, RETESTED)
+        return excuse(cause, Code.NODE_RETESTED)
     return replace(cause, text=Reason.of("fault_follows_job", why=cause.text))
 
 

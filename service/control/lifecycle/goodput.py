@@ -9,6 +9,7 @@ from itertools import pairwise
 from service.control.lifecycle.ending import PAUSED, SUSPENDED
 from service.control.state.idle_time import Moment, get_end, get_time, sum_stalled_seconds
 from service.control.state.job import Generation, GenerationSpeed
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import kinds_in
 from workers.common.spec.model import FAILURES
 
@@ -16,7 +17,7 @@ STALL = ("detect", "decide", "form", "copy")
 """The regroup phases during which training stalls, in order, as measured by the surviving ranks."""
 JOINING = ("start", "import", "build", "probe")
 """The startup phases of a joining rank, during which the other ranks keep training."""
-EVICTION_CODES = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
+EVICTION_CODES = frozenset({Code.LEAVES, Code.ONLY_RANK_LEAVES, Code.NO_SUCCESSOR, Code.PLACES_GO})
 """Message codes of generations that end because of an eviction."""
 SHUTDOWN_SPREAD = timedelta(seconds=60)
 """Evictions this long before a shutdown belong to it, because a batch system signals its nodes one after another."""

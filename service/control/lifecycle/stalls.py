@@ -24,6 +24,7 @@ from service.control.lifecycle.exclusions import excuse_node_faults
 from service.control.lifecycle.stopping import end_stopped_generation
 from service.control.state.idle_time import Moment, end_stall, get_time, is_stalled, set_time
 from service.control.state.observation import Starting
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, is_repeat, kinds_in
 from workers.common.spec.model import Limits
 from workers.common.wire.reports import RankReport, Stuck
@@ -109,7 +110,7 @@ def _report_blockage(draft: Draft, reports: list[RankReport], stalled: Mapping[i
     """Emit an event when the ranks become blocked, and when they recover."""
     # While one rank's upload fails, the others report only that the checkpoint is slow.
     troubles = (report.trouble for report in reports if report.trouble)
-    refused = min(troubles, key=lambda text: "storage_slow" in kinds_in(text), default="")
+    refused = min(troubles, key=lambda text: Code.STORAGE_SLOW in kinds_in(text), default="")
     blockage = describe_stall(draft.live, stalled) if stalled else NOTHING
     if refused:
         blockage = Reason.recognize(refused)

@@ -6,10 +6,11 @@ from datetime import datetime, timedelta
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import Job
 from service.control.state.observation import Starting
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.wire.reports import RankReport
 
-DETAILED = "starting_progress", "starting_delayed"
+DETAILED = Code.STARTING_PROGRESS, Code.STARTING_DELAYED
 """The codes of the status messages that describe one rank."""
 
 
@@ -22,7 +23,7 @@ def get_startup_deadline(job: Job, launched_at: datetime, reports: Iterable[Rank
 def awaits_first_report(draft: Draft) -> bool:
     """Return whether a new controller has no report yet from a rank that may still be making progress."""
     is_pending = any(draft.seen.host(number) == Starting(is_silent=False) for number in draft.live.hosts)
-    return is_pending and kind_of(draft.job.reason) == "starting_progress"
+    return is_pending and kind_of(draft.job.reason) == Code.STARTING_PROGRESS
 
 
 def describe_startup(job: Job, generation: int, reports: Sequence[RankReport | None]) -> Reason:
@@ -33,7 +34,7 @@ def describe_startup(job: Job, generation: int, reports: Sequence[RankReport | N
         reason = Reason.of("starting_some", ranks=ranks, number=generation, wanted=job.target)
     for rank, report in enumerate(reports):
         if report is not None and report.trouble:
-            return Reason.of("starting_delayed", starting=reason, rank=rank, why=Reason.recognize(report.trouble))
+            return Reason.of(Code.STARTING_DELAYED, starting=reason, rank=rank, why=Reason.recognize(report.trouble))
         if report is not None and report.progress is not None:
-            return Reason.of("starting_progress", starting=reason, rank=rank, progress=report.progress.describe())
+            return Reason.of(Code.STARTING_PROGRESS, starting=reason, rank=rank, progress=report.progress.describe())
     return reason

@@ -11,6 +11,7 @@ from service.control.lifecycle.ending import PAUSED, SUSPENDED, drain, paused_at
 from service.control.scheduling.claims import Offer
 from service.control.state.idle_time import Moment, get_time, set_time
 from service.control.state.job import Job, Json, Phase
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 TIMEOUT = "TIMEOUT"
@@ -60,7 +61,7 @@ def describe_pause(draft: Draft, step: int) -> Reason:
     """Return why a paused job waits. Only a job that Muster can resume is said to continue."""
     may_be_rerun = draft.job.spec.depends_on_ranks and not draft.snapshot.is_resumable
     if may_be_rerun and not draft.job.is_trial:
-        return Reason.of("script_paused", step=step)
+        return Reason.of(Code.SCRIPT_PAUSED, step=step)
     return paused_at(draft.job, step)
 
 

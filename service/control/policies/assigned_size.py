@@ -6,11 +6,11 @@ from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import is_steady
 from service.control.policies.scaling import measure_timings
 from service.control.ranks.joining import joining_hosts
-from service.control.ranks.leaving import RECLAIMED
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.speedup import add_measurement
 from service.control.state.job import StepTime
 from service.control.state.observation import Notice
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks
 
 
@@ -40,7 +40,7 @@ def _release(draft: Draft, numbers: set[int]) -> None:
     joining = set(joining_hosts(draft)) - set(draft.live.hosts)
     draft.terminate(*numbers & joining)
     for number in numbers - joining:
-        draft.mark_for_eviction(number, Notice(Reason.of(RECLAIMED)))
+        draft.mark_for_eviction(number, Notice(Reason.of(Code.RECLAIMED)))
 
 
 def _set_aim(draft: Draft, ranks: int, why: Reason) -> None:

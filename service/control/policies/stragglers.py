@@ -20,6 +20,7 @@ from service.control.scheduling.speedup import estimate_startup
 from service.control.state.job import Exclusion, Generation, HostState, Job, Phase, Snapshot
 from service.control.state.membership import get_rank_report
 from service.control.state.observation import Seen
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.rollout_times import RolloutTimes
 from workers.numerics.mesh import Mesh
@@ -156,7 +157,7 @@ def simulate_eviction(snapshot: Snapshot, nodes: tuple[str, ...], now: datetime)
     job = snapshot.job
     if not _is_steady(snapshot, snapshot.generation) or not may_blame(job.suspicions, "straggler"):
         return None
-    why = Reason.of("reclaimed")
+    why = Reason.of(Code.RECLAIMED)
     hosts = tuple(replace(host, leaves=why) if host.node in nodes else host for host in snapshot.hosts)
     exclusions = (*job.exclusions, Exclusion("straggler", nodes, now, why))
     return replace(snapshot, job=replace(job, exclusions=exclusions), hosts=hosts)

@@ -13,6 +13,7 @@ from service.control.scheduling.placement import Needs, to_units
 from service.control.scheduling.shortage import SMALL_CLUSTER_CODES, describe_rank, describe_units
 from service.control.state.teams import SchedulerConfig, Team
 from service.control.state.workers import AutoscalerSeen, Inventory, Provider
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kinds_in
 
 
@@ -80,10 +81,10 @@ def _explain(bottleneck: Bottleneck, needs: Needs, team: Team, max_workers: int,
             causes = [Reason.of("held_by_workers"), *filter(None, [problem])]
         case "limit":
             limits = {name: units for name, units in to_units(team.limits).items() if name in dict(needs)}
-            causes = [Reason.of("held_by_limit", team=team.name, limit=describe_units(limits))]
+            causes = [Reason.of(Code.HELD_BY_LIMIT, team=team.name, limit=describe_units(limits))]
         case "maximum":
             causes = [Reason.of("held_by_maximum", workers=max_workers)]
         case "cluster":
-            causes = [Reason.of("exceeds_max_workers", workers=max_workers)]
+            causes = [Reason.of(Code.EXCEEDS_MAX_WORKERS, workers=max_workers)]
     text = Reason.all([describe_rank(dict(needs)), *causes])
     return Explanation(text, "capacity" if bottleneck == "maximum" else bottleneck)

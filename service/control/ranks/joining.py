@@ -31,10 +31,9 @@ from service.control.state.membership import (
     get_rank_report,
 )
 from service.control.state.replicas import assign_mesh_positions
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 
-MISSING = "missing"
-"""Message code of a running job that waits for capacity for more ranks."""
 REGROUP_COOLDOWN = timedelta(seconds=1)
 """Cooldown between a regroup and the next launch. A starting rank occupies a core that the others need."""
 MAX_WAIT_FOR_JOIN = timedelta(seconds=30)
@@ -178,7 +177,7 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
     needs_ranks = job.desired_ranks is not None or is_parked
     if missing > 0 and needs_ranks:
         room = describe_capacity(draft, offer.text)
-        reason = Reason.of(MISSING, ranks=have, wanted=job.target, missing=missing, room=room)
+        reason = Reason.of(Code.MISSING, ranks=have, wanted=job.target, missing=missing, room=room)
         draft.explain("RESCALE", reason)
-    elif kind_of(job.reason) == MISSING:  # the missing ranks have joined or are no longer requested
+    elif kind_of(job.reason) == Code.MISSING:  # the missing ranks have joined or are no longer requested
         draft.job = replace(job, reason=Reason.of("in_training", ranks=have))

@@ -17,10 +17,9 @@ from service.control.state.job import Generation, Host
 from service.control.state.membership import get_host_report, get_last_report, get_rank_report
 from service.control.state.observation import Notice, Starting
 from service.control.state.replicas import group_replicas, has_full_state
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks
 
-RECLAIMED = "reclaimed"
-"""Message code of an eviction by which the scheduler shrinks or moves a job. It is a rescale, not a fault."""
 SAVE_BEFORE_DEADLINE = timedelta(seconds=10)
 """Lead time before an eviction deadline at which an indispensable rank saves a checkpoint."""
 
@@ -89,7 +88,7 @@ def reason_to_close(
     evicted = sorted(draft.evicted() & set(staying))
     are_all_evicted = bool(evicted) and len(evicted) == len(staying)
     if are_all_evicted and draft.job.spec.busy_ranks == 1:
-        return Reason.of("only_rank_leaves")
+        return Reason.of(Code.ONLY_RANK_LEAVES)
     if (late := _check_eviction_deadline(draft, evicted, len(staying), min_ranks)) is not None:
         return late
     joining = joining_hosts(draft)
@@ -126,7 +125,7 @@ def _check_indispensable_hosts(
     if replica_size > 1 and not has_full_state(draft.hosts, other_holders, replica_size):
         return Reason.of("only_holders", ranks=ranks)
     if len(staying) - len(evicted) < min_ranks:
-        return Reason.of("no_successor", ranks=ranks, least=min_ranks)
+        return Reason.of(Code.NO_SUCCESSOR, ranks=ranks, least=min_ranks)
     return None
 
 
@@ -138,7 +137,7 @@ def _check_eviction_deadline(draft: Draft, evicted: Sequence[int], count: int, m
     due = min(times, default=None)
     if due is None or draft.awaits(due - SAVE_BEFORE_DEADLINE):
         return None
-    return Reason.of("places_go", time=f"{due:%H:%M:%S}")
+    return Reason.of(Code.PLACES_GO, time=f"{due:%H:%M:%S}")
 
 
 def release_hosts(draft: Draft) -> bool:

@@ -31,11 +31,12 @@ from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
 from service.control.state.replicas import assign_mesh_positions, group_replicas
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 from workers.common.wire.features import Feature
 
-PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits", "layout_waits_for_upgrade")
+PENDING_CHANGE_CODES = (Code.LAYOUT_PREPARED, Code.LAYOUT_WAITS, Code.LAYOUT_WAITS_FOR_UPGRADE)
 """Message codes of a running job with a pending layout change."""
 
 
@@ -70,10 +71,10 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     if len(selected) < max(job.min_ranks, replica_size):
         if offer.text:  # otherwise the missing capacity is computed in the next iteration
             room = mention_pin(job, offer.text)
-            draft.explain("LAYOUT", Reason.of("layout_waits", missing=max_ranks - len(selected), room=room))
+            draft.explain("LAYOUT", Reason.of(Code.LAYOUT_WAITS, missing=max_ranks - len(selected), room=room))
         return None
     in_full_replicas = len(selected) // replica_size * replica_size
-    draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(in_full_replicas)))
+    draft.explain("LAYOUT", Reason.of(Code.LAYOUT_PREPARED, ranks=in_ranks(in_full_replicas)))
     _assign_standbys(draft, [host.number for host in selected[:in_full_replicas]], target)
     return _hand_over(draft, job, secret)
 
@@ -91,7 +92,7 @@ def _has_hosts_without_weight_sharding(draft: Draft) -> bool:
             reject_host(draft, host.number, Reason.of("weights_node_too_old"))
             continue
         _cancel_other_standbys(draft, None)
-        draft.explain("LAYOUT", Reason.of("layout_waits_for_upgrade"))
+        draft.explain("LAYOUT", Reason.of(Code.LAYOUT_WAITS_FOR_UPGRADE))
         return True
     return False
 

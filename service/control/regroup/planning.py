@@ -8,11 +8,11 @@ from service.control.lifecycle.draft import Draft
 from service.control.policies.balance import assign_by_speed
 from service.control.ranks.degraded_replica import get_available_positions, select_degraded_replica
 from service.control.ranks.joining import find_incomplete_replica_hosts
-from service.control.ranks.leaving import RECLAIMED
 from service.control.ranks.standby import get_ready_standby
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
 from service.control.state.replicas import SizeBounds, group_replicas, select_replicas
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 
@@ -147,11 +147,11 @@ def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, 
         parts.append(Reason.of("without", ranks=ranks, why=draft.live.outcome or "lost"))
     if joined:
         parts.append(Reason.of("more", ranks=in_ranks(len(joined))))
-    evicted = draft.evicted() - {host.number for host in draft.hosts if kind_of(host.leaves) == RECLAIMED}
+    evicted = draft.evicted() - {host.number for host in draft.hosts if kind_of(host.leaves) == Code.RECLAIMED}
     for number in leaving:
         if number in evicted and number in draft.live.hosts:
             leaves = next(host.leaves for host in draft.hosts if host.number == number)
-            parts.append(Reason.of("leaves", rank=draft.live.hosts.index(number), why=leaves))
+            parts.append(Reason.of(Code.LEAVES, rank=draft.live.hosts.index(number), why=leaves))
     scaled_down = sum(number not in evicted for number in leaving)
     if scaled_down:
         parts.append(Reason.of("less", ranks=in_ranks(scaled_down)))

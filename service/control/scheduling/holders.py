@@ -5,11 +5,12 @@ from dataclasses import dataclass
 
 from service.control.scheduling.shortage import SMALL_CLUSTER_CODES
 from service.control.state.teams import DEFAULT_TEAM
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of, kinds_in
 
 MAX_JOBS_NAMED = 3
 """Maximum number of jobs named, in descending order of rank count."""
-BOUND_CODES = SMALL_CLUSTER_CODES | {"held_by_limit", "exceeds_max_workers"}
+BOUND_CODES = SMALL_CLUSTER_CODES | {Code.HELD_BY_LIMIT, Code.EXCEEDS_MAX_WORKERS}
 """Codes that say that a job needs a larger cluster or limit."""
 
 
@@ -30,7 +31,7 @@ class Holder:
 def waits_for_capacity(reason: Reason) -> bool:
     """Return whether a job waits for capacity held by other jobs, rather than for a larger cluster or limit."""
     is_bounded = BOUND_CODES & kinds_in(reason)
-    return kind_of(reason) in ("needs", "missing") and not is_bounded
+    return kind_of(reason) in (Code.NEEDS, Code.MISSING) and not is_bounded
 
 
 def held_by(reason: Reason, job: str, holders: Iterable[Holder], team: str = DEFAULT_TEAM) -> Reason:
@@ -44,7 +45,7 @@ def held_by(reason: Reason, job: str, holders: Iterable[Holder], team: str = DEF
         descriptions.append(Reason.of("more_hold", count=len(visible) - MAX_JOBS_NAMED))
     if hidden := sum(item.ranks for item in others if item.team != team):
         descriptions.append(Reason.of("other_teams_hold", ranks=in_ranks(hidden)))
-    return Reason.of("held", why=reason, holders=descriptions)
+    return Reason.of(Code.HELD, why=reason, holders=descriptions)
 
 
 def _describe_holder(item: Holder) -> Reason:

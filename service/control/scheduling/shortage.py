@@ -8,6 +8,7 @@ import numpy as np
 from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, Needs
 from service.control.state.observation import Capacity
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.release import parse_release
 from workers.common.spec.model import UNIT
@@ -16,7 +17,7 @@ GIB = 1 << 30
 MAX_NODES_LISTED = 5
 """Maximum number of nodes listed in a waiting job's status, in descending order of free capacity."""
 MAX_JOBS_LISTED = 5
-SMALL_CLUSTER_CODES = frozenset({"whole_cluster", "resource_absent", "rank_too_large"})
+SMALL_CLUSTER_CODES = frozenset({Code.WHOLE_CLUSTER, Code.RESOURCE_ABSENT, Code.RANK_TOO_LARGE})
 """Codes that say that a job exceeds the idle cluster."""
 COUNTED_CODES = {"CPU": "resources_cpu", "NPU": "resources_npu", "GPU": "resources_gpu"}
 HOLD_CODES = {
@@ -79,7 +80,7 @@ class Shortages:
                 return [self._describe_small_cluster(claim.needs, claim.bundle)]
             case "limit":
                 limits = {name: grant.account.limits[name] for name, _ in claim.needs if name in grant.account.limits}
-                return [Reason.of("held_by_limit", team=claim.team, limit=describe_units(limits))]
+                return [Reason.of(Code.HELD_BY_LIMIT, team=claim.team, limit=describe_units(limits))]
             case "fragmentation" | "reservation" | "release":
                 return [Reason.of(HOLD_CODES[grant.hold])]
             case "capacity" if (self._reserving or seems_to_fit) and claim.job not in self._reserves:
@@ -95,11 +96,11 @@ class Shortages:
         absent = [name for name, _ in needs if not self._ledger.totals[name]]
         names = [name.lower() for name in absent if not name.startswith(VIRTUAL_PREFIX)]
         if self._idle.nodes and names:
-            return Reason.of("resource_absent", names=", ".join(names))
+            return Reason.of(Code.RESOURCE_ABSENT, names=", ".join(names))
         fitting = self._ledger.max_fitting_ranks[needs]
         if fitting or bundle > 1:
-            return Reason.of("whole_cluster", ranks=fitting * bundle)
-        return Reason.of("rank_too_large")
+            return Reason.of(Code.WHOLE_CLUSTER, ranks=fitting * bundle)
+        return Reason.of(Code.RANK_TOO_LARGE)
 
     def _describe_free_capacity(self, needs: Needs, bundle: int) -> list[str]:
         real = {name: units // bundle for name, units in needs if not name.startswith(VIRTUAL_PREFIX)}
@@ -116,7 +117,7 @@ class Shortages:
         if len(order) < len(idle.nodes):
             listed.append(Reason.of("nodes_unsuitable", count=len(idle.nodes) - len(order)))
         no_node = Reason.of("no_other_node" if self._closed else "no_node")
-        messages: list[str] = [describe_rank(real), Reason.of("free", rooms=listed or [no_node])]
+        messages: list[str] = [describe_rank(real), Reason.of(Code.FREE, rooms=listed or [no_node])]
         if bundle > 1:
             messages.append(Reason.of("held_by_910a", ranks=bundle))
         if self._closed:

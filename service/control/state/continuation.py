@@ -9,19 +9,28 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import Enum
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, get_argument, kind_of, kinds_in
 from workers.common.spec.model import JobSpec
 
 OWN_RESUME_CODES = frozenset(
-    {"heard_resume_reads_own_output", "heard_resume_other_request", "own_checkpoint_loaded", "own_checkpoint_unchanged"}
+    {
+        Code.HEARD_RESUME_READS_OWN_OUTPUT,
+        Code.HEARD_RESUME_OTHER_REQUEST,
+        Code.OWN_CHECKPOINT_LOADED,
+        Code.OWN_CHECKPOINT_UNCHANGED,
+    }
 )
 """Parts of a decision which show that the script resumes itself."""
-UNHOOKED_CODES = frozenset({"heard_resume_own_loop", "heard_resume_requested"})
+UNHOOKED_CODES = frozenset({Code.HEARD_RESUME_OWN_LOOP, Code.HEARD_RESUME_REQUESTED})
 """Causes of a rerun with which no run starts from Muster's checkpoint."""
 PRINT_DELAY_FACTOR = 1.5
 PRINT_DELAY_STEPS = 16
 """A loop that prints at time intervals, as tqdm does, may print its first step this much later than in another run."""
-FUTURE_RERUN_REMEDIES = {"heard_resume_reruns": "remedy_force_resume", "heard_resume_reruns_call": "remedy_elastic"}
+FUTURE_RERUN_REMEDIES: dict[str, str] = {
+    Code.HEARD_RESUME_RERUNS: "remedy_force_resume",
+    Code.HEARD_RESUME_RERUNS_CALL: "remedy_elastic",
+}
 """Decisions that apply only to later checkpoints, and that `resume: muster` overrides."""
 
 
@@ -137,7 +146,7 @@ class Continuation:
             return Reason.of("after_stop", continuation=self.describe())
         if self.may_rerun_on_growth:
             return Reason.of("growth_may_rerun")
-        return Reason.of("stop_undecided") if self.is_undecided else NOTHING
+        return Reason.of(Code.STOP_UNDECIDED) if self.is_undecided else NOTHING
 
 
 def find_continuation(
@@ -154,13 +163,14 @@ def find_continuation(
     if not spec.is_plain_script:
         return resumed
     if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
-        decisions = [each for each in decisions if "heard_resume_own_loop" not in kinds_in(each.text)]
+        decisions = [each for each in decisions if Code.HEARD_RESUME_OWN_LOOP not in kinds_in(each.text)]
     rerun = _find_rerun(checkpoint, decisions)
     if rerun is None and spec.resume != "script":
         # With `resume: muster`, a script reports every cause of a rerun when it starts to train.
         is_undecided = not decisions and checkpoint is None and spec.resume == "auto"
         may_be_refused = checkpoint is not None and spec.resume == "auto" and spec.start_from is None
-        is_custom_loop = bool(decisions) and kind_of(decisions[0].text) == "heard_resume_custom_loop"  # needs no group
+        # A custom loop needs no group.
+        is_custom_loop = bool(decisions) and kind_of(decisions[0].text) == Code.HEARD_RESUME_CUSTOM_LOOP
         may_grow_from_one = checkpoint is not None and checkpoint.ranks == 1 and spec.max_ranks > 1
         return replace(
             resumed,
@@ -169,9 +179,9 @@ def find_continuation(
             may_be_refused=may_be_refused,
             may_rerun_on_growth=may_be_refused and may_grow_from_one and not is_custom_loop,
         )
-    text = Reason.of("heard_resume_requested") if rerun is None else rerun.text
+    text = Reason.of(Code.HEARD_RESUME_REQUESTED) if rerun is None else rerun.text
     resumes_itself = _resumes_itself(spec, text, starts)
-    is_stuck = "own_checkpoint_unchanged" in kinds_in(text)
+    is_stuck = Code.OWN_CHECKPOINT_UNCHANGED in kinds_in(text)
     text = get_argument(text, "decision") or text
     remedy = FUTURE_RERUN_REMEDIES.get(kind_of(text))
     return Continuation(
@@ -220,5 +230,5 @@ def _resumes_itself(spec: JobSpec, decision: Reason, starts: Sequence[RunStart])
     if has_restarted and codes & UNHOOKED_CODES and starts[0].step > starts[-1].step:
         return True if starts[0].is_beyond(starts[-1]) else None
     may_save_elsewhere = spec.resume == "script" and not has_restarted
-    has_nothing_to_load = "own_checkpoints_none" in codes and not may_save_elsewhere
-    return False if has_nothing_to_load or "own_checkpoints_ignored" in codes else None
+    has_nothing_to_load = Code.OWN_CHECKPOINTS_NONE in codes and not may_save_elsewhere
+    return False if has_nothing_to_load or Code.OWN_CHECKPOINTS_IGNORED in codes else None

@@ -11,6 +11,7 @@ from itertools import combinations, islice
 
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.release import unmark_release
 from workers.common.wire.features import Feature
@@ -24,9 +25,9 @@ RULES = "rules"
 """Numeric class key for the version of Muster's numerics, which is not a property of the rank."""
 INSTALLED = frozenset({"mindspore", "numpy"})
 """Numeric class keys for installed package versions."""
-UNREPEATABLE_STARTS = {"data": "elastic_data_differs", "initial_weights": "elastic_weights_differ"}
+UNREPEATABLE_STARTS = {"data": Code.ELASTIC_DATA_DIFFERS, "initial_weights": Code.ELASTIC_WEIGHTS_DIFFER}
 """The message codes for an elastic script, by the part that differs. Each of its ranks runs the script's start."""
-MISMATCH_CODES = "class_differs", "probe_differs", *UNREPEATABLE_STARTS.values()
+MISMATCH_CODES = Code.CLASS_DIFFERS, Code.PROBE_DIFFERS, *UNREPEATABLE_STARTS.values()
 """The message codes of `find_numeric_mismatch`."""
 MAX_MEMBERS_SEARCHED = 12
 """Maximum group size for the exact maximum-clique search; larger groups use a greedy approximation."""
@@ -174,8 +175,8 @@ def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     """Return how a rank's numeric class or probe differs from the job's, or None if they match."""
     # The class first: a different class explains a different probe.
     pairs = (
-        ("class_differs", _required_class(job), _with_defaults(report.numeric_class)),
-        ("probe_differs", _unmark_probe(_required_probe(job)), _unmark_probe(report.probe)),
+        (Code.CLASS_DIFFERS, _required_class(job), _with_defaults(report.numeric_class)),
+        (Code.PROBE_DIFFERS, _unmark_probe(_required_probe(job)), _unmark_probe(report.probe)),
     )
     for kind, required, actual in pairs:
         if parts := _differing_keys(required, actual):

@@ -14,6 +14,8 @@ from api.finetune.report import recognize_phrase
 from service.control.health.drill import FAULTS
 from service.control.state.job import Phase
 from service.settings import ROOT
+from workers.common.entry_points import HUB_CLIENT, REWARD_PROCESS
+from workers.common.messages.codes import Code
 from workers.common.messages.legacy import LEGACY_TEMPLATES
 from workers.common.messages.plurals import inflect_template
 from workers.common.messages.reason import CATALOGS, MESSAGES, SCRIPT_SUFFIX, Reason, in_ranks, parts_of
@@ -25,6 +27,7 @@ SOURCES = [
     for path in (ROOT / top).rglob("*.py")
     if "migrations" not in path.parts
 ]
+READS_CODE = re.compile(r"\b(kind_of|kinds_in|error_code|kinds|codes?)\b|(parts|message|part)\b.*'kind'")
 
 
 def values_in(text: str) -> set[str]:
@@ -33,7 +36,7 @@ def values_in(text: str) -> set[str]:
 
 @cache
 def find_calls():
-    return [node for path in SOURCES for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)]
+    return [node for tree in parse_sources().values() for node in ast.walk(tree) if isinstance(node, ast.Call)]
 
 
 def find_message_calls() -> Iterator[tuple[str, set[str], bool]]:
@@ -50,6 +53,8 @@ def kinds_of(node: ast.expr) -> list[str]:
     match node:
         case ast.Constant(str(kind)):
             return [kind]
+        case ast.Attribute(ast.Name("Code"), name):
+            return [Code[name]]
         case ast.IfExp(_, first, second):
             return kinds_of(first) + kinds_of(second)
         case _:
@@ -84,10 +89,91 @@ def test_every_code_is_used() -> None:
     retired |= {"refused_dict", "refused_positions", "blocks_compiled_attribute", "tokens_file_added"}
     retired |= {"anomaly_unexplained", "refused_loss", "transport_mixed", "reward_always_fails"}
     retired |= {"refused_padded", "refused_per_batch", "conformance_script_epochs"}
+    words |= {code.value for code in Code if code.name in words}
     derived = {f"value_{name}" for name in get_args(ErrorType)}
     derived |= {word + SCRIPT_SUFFIX for word in words}
     looked_up = ("name_", "recipe_says_")
     assert {code for code in MESSAGES.keys() - words - derived if not code.startswith(looked_up)} == retired
+
+
+def find_literal_codes(tree: ast.AST) -> set[str]:
+    return {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and node.value in MESSAGES}
+
+
+def find_untyped_decisions(trees: dict[str, ast.Module]) -> Iterator[str]:
+    """Yield each test of a message's code against a string literal, or against a constant that holds one."""
+    untyped = {
+        (path, ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target))
+        for path, tree in trees.items()
+        for node in tree.body
+        if isinstance(node, ast.Assign | ast.AnnAssign)
+        and node.value
+        and find_literal_codes(ast.Tuple(node.value.keys) if isinstance(node.value, ast.Dict) else node.value)
+    }
+    for path, tree in trees.items():
+        names = {name for home, name in untyped if home == path}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ImportFrom):
+                home = f"{node.module}".replace(".", "/") + ".py"
+                names |= {alias.name for alias in node.names if (home, alias.name) in untyped}
+        for node in ast.walk(tree):
+            is_method = isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("isdisjoint", "startswith")
+            is_intersection = isinstance(node, ast.BinOp) and isinstance(node.op, ast.BitAnd)
+            if is_method or is_intersection or isinstance(node, ast.Compare):
+                codes = find_literal_codes(node)
+                constants = names & {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+                if (codes or constants) and READS_CODE.search(ast.unparse(node)):
+                    yield f"{path}:{node.lineno}"
+
+
+@cache
+def parse_sources() -> dict[str, ast.Module]:
+    return {str(path.relative_to(ROOT)): ast.parse(path.read_bytes()) for path in SOURCES}
+
+
+def test_no_decision_compares_a_code_with_a_string() -> None:
+    assert list(find_untyped_decisions(parse_sources())) == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'kind_of(why) == "parked"',
+        '"parked" in map(kind_of, notes)',
+        'kinds_in(why).isdisjoint(["parked"])',
+        'IDLE = {"parked"}; IDLE & kinds_in(why)',
+        'from other import WAITS; job["reason_parts"]["kind"] in WAITS',
+        'code != "parked"',
+    ],
+)
+def test_a_comparison_with_a_string_is_found(source: str) -> None:
+    trees = {"one.py": ast.parse(source), "other.py": ast.parse('WAITS = ("parked",)')}
+    assert list(find_untyped_decisions(trees)) == ["one.py:1"]
+
+
+def test_codes_that_decisions_read_are_produced_as_members() -> None:
+    values = {code.value for code in Code}
+    assert {code for code, *_ in find_message_calls() if type(code) is str} & values == set()
+    # These run without Muster on their path, or are copied into bundles.
+    exempt = ("workers/common/messages/codes.py", REWARD_PROCESS.path, HUB_CLIENT.path, "workers/recipes/")
+    trees = (tree for path, tree in parse_sources().items() if not path.startswith(exempt))
+    assert {code for tree in trees for code in find_literal_codes(tree) if "_" in code} & values == set()
+
+
+def test_every_member_is_in_the_catalogs() -> None:
+    assert [code for code in Code if code not in MESSAGES or code.name != code.upper()] == []
+
+
+def test_a_new_script_variant_does_not_bypass_a_decision() -> None:
+    variants = {code + SCRIPT_SUFFIX for code in Code} & MESSAGES.keys()
+    # PythonCheck looks for the cause of these two only in programs.
+    assert variants - set(Code) == {"heard_constant_noise_in_script", "refused_gradients_in_script"}
+
+
+def test_a_message_holds_a_member_as_a_plain_string() -> None:
+    reason = Reason.of(Code.RECLAIMED)
+    assert type(reason.parts["kind"]) is str
+    assert (reason.parts["kind"], f"{Code.RECLAIMED}") == ("reclaimed", "reclaimed")
 
 
 def test_codes_are_unique() -> None:

@@ -9,6 +9,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 WORD = re.compile(r"[^\W\d](?:[\w-]*[^\W_])?(?![\w-])")
@@ -32,9 +33,9 @@ def notes_of(params: Mapping[str, Any], code: Path) -> Iterator[str]:
     words = set(WORD.findall(source)) - (set(params) if is_passed_on else set())
     for name in dict.fromkeys(unused):
         if meant := get_close_matches(name, words, 1, 0.8):
-            yield Reason.of("heard_note_meant", given=repr(name), meant=repr(meant[0]))
+            yield Reason.of(Code.HEARD_NOTE_MEANT, given=repr(name), meant=repr(meant[0]))
         elif not is_passed_on:
-            yield Reason.of("heard_note_unnamed", given=repr(name))
+            yield Reason.of(Code.HEARD_NOTE_UNNAMED, given=repr(name))
 
 
 def find_unused_keys(params: Mapping[str, Any], source: str) -> Collection[str]:

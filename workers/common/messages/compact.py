@@ -6,6 +6,7 @@ code. The argument may be another such string. The templates are in `workers/com
 
 import re
 
+from workers.common.messages.codes import RESUME_PREFIX
 from workers.common.messages.reason import MESSAGES, Reason
 
 
@@ -17,6 +18,6 @@ def compact(code: str, argument: object = "") -> str:
 def expand(text: str) -> Reason:
     """Return the message for a compact string. Any other text is returned unchanged."""
     code, _, argument = text.partition(":")
-    if not code.startswith("heard_resume_") or code not in MESSAGES:
+    if not code.startswith(RESUME_PREFIX) or code not in MESSAGES:
         return Reason(text)
     return Reason.of(code, **dict.fromkeys(re.findall(r"\{(\w+)\}", MESSAGES[code][0]), expand(argument)))

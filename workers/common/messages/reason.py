@@ -55,14 +55,17 @@ class Reason(str):
 
     @classmethod
     def of(cls, code: str, /, **arguments: object) -> Self:
-        """Format a catalog message. Lists are joined with semicolons, and an exception contributes its message."""
+        """Format a catalog message. Lists are joined with semicolons, and an exception contributes its message.
+
+        Pass a member of `Code` if there is one. The message holds its plain value, which every release can unpickle.
+        """
         code = select_script_code(code) if RUNS_SCRIPT.is_set() else code
         texts = {name: "; ".join(item) if isinstance(item, list | tuple) else item for name, item in arguments.items()}
         values = {name: _serialize(value) for name, value in arguments.items()}
         template = MESSAGES[code][0]
         if ones := tuple(name for name, value in values.items() if value in (1, "1")):
             template = inflect_template(template, ones)
-        return cls(template.format_map(texts), {"kind": code, "values": values})
+        return cls(template.format_map(texts), {"kind": str(code), "values": values})
 
     @classmethod
     def from_error(cls, error: BaseException) -> Self:

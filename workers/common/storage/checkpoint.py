@@ -18,6 +18,7 @@ from enum import IntEnum
 from functools import partial
 
 from workers.common.errors import CorruptFile, DiskUnwritable, LossNotFinite, StorageError, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.copies import LocalCopy, can_spill
 from workers.common.storage.interface import Storage
@@ -43,7 +44,7 @@ MAX_POSTPONED_SECONDS = 1800.0
 """Training waits for a longer save in a folder, so that hang detection finds a node whose mount has stalled."""
 SLOW_SECONDS = 30.0
 """A longer upload that a rank must wait for is reported as delayed, so that it does not count as a hang."""
-SLOW = Reason.of("checkpoints_delayed", why=Reason.of("storage_slow"))
+SLOW = Reason.of("checkpoints_delayed", why=Reason.of(Code.STORAGE_SLOW))
 ABANDONED: Json = {"abandoned": True}
 """The marker of a writer whose write failed after training had modified the state."""
 Attach = Callable[[int, int], list[Json]]

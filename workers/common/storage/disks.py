@@ -8,10 +8,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kinds_in
 
-READ_ONLY = "disk_read_only"
-CAUSES = {errno.ENOSPC: "disk_full", errno.EDQUOT: "disk_quota", errno.EROFS: READ_ONLY}
+CAUSES = {errno.ENOSPC: Code.DISK_FULL, errno.EDQUOT: Code.DISK_QUOTA, errno.EROFS: Code.DISK_READ_ONLY}
 """The errors of a write that an operator can resolve while Muster runs, with their message codes."""
 MIN_FREE_BYTES = 1 << 20
 """A disk with less space counts as full."""

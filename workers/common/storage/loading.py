@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from workers.common.errors import CorruptFile, RestoreError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import (
     StoredTensor,
@@ -95,7 +96,7 @@ def load_newest(
             else:
                 return Loaded(entry.number, entry.step, entry.manifest["head"], targets, tuple(skipped), tuple(damaged))
     if any(storage.size(retired_key(job, entry.number)) is None for entry in entries):  # otherwise they were given up
-        raise RestoreError(Reason.of("refused_checkpoints", why=skipped))
+        raise RestoreError(Reason.of(Code.REFUSED_CHECKPOINTS, why=skipped))
     return Loaded(0, 0, {}, {}, ())
 
 

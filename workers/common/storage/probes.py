@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import PUT_CONDITIONS, S3Config, Timeouts
@@ -70,7 +71,7 @@ def _probe_put_if_absent(storage: Storage, root: str, key: str) -> None:
         storage.put(key, b"first")
     except StorageRefused as error:
         why = Reason.from_error(error)
-        if kind_of(why) != "s3_failed":
+        if kind_of(why) != Code.S3_FAILED:
             raise
         raise _NoPutIfAbsent(root, why) from error
     if storage.put(key, b"second") or storage.read(key) != b"first":
@@ -83,7 +84,7 @@ def _run_probe(probe: Probe, storage: Storage, key: str) -> str:
         return "" if probe(storage, key) else Reason.of("s3_wrong_content")
     except StorageError as error:
         why = Reason.from_error(error)
-        is_outage = isinstance(error, StorageUnavailable) and kind_of(why) != "s3_copy_unconfirmed"
+        is_outage = isinstance(error, StorageUnavailable) and kind_of(why) != Code.S3_COPY_UNCONFIRMED
         if is_outage:
             raise
         return why

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from workers.common.errors import DiskUnwritable, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.storage.backends import is_remote, open_storage
 from workers.common.storage.disks import probe_disk
@@ -51,12 +52,12 @@ class PendingCall:
 
 def names_data(why: str) -> bool:
     """Return whether a status reports that the job waits for its data."""
-    return "data_awaited" in kinds_in(why)
+    return Code.DATA_AWAITED in kinds_in(why)
 
 
 def is_vague(why: str) -> bool:
     """Return whether a status names no error, and should give way to one that does."""
-    return not why or "storage_slow" in kinds_in(why)
+    return not why or Code.STORAGE_SLOW in kinds_in(why)
 
 
 class DelayMonitor:
@@ -96,7 +97,7 @@ class DelayMonitor:
         with self._lock:
             if request in self._requests and why != request.why and is_vague(request.why):
                 request.why = why
-                of_data = request.origin and Reason.of("data_awaited", origin=request.origin, why=why)
+                of_data = request.origin and Reason.of(Code.DATA_AWAITED, origin=request.origin, why=why)
                 self.handler(of_data or why, request)
 
     @property
@@ -119,7 +120,7 @@ class DelayMonitor:
             with self._lock:
                 stalled = [each for each in self._requests if time.monotonic() - each.progressed_at >= STALL_SECONDS]
             for request in stalled:
-                self.report(request, Reason.of("storage_slow"))
+                self.report(request, Reason.of(Code.STORAGE_SLOW))
 
 
 DELAYS = DelayMonitor()

@@ -21,6 +21,7 @@ from obstore.exceptions import AlreadyExistsError
 from obstore.store import S3Store
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts, WatchedConfig
 from workers.common.storage.etags import PartDigests
@@ -115,7 +116,7 @@ class S3Storage:
             return result["e_tag"] or ""
         if (found := self._read_write_id(key)) is None:
             # obstore reports 409 like 412, but it means that a concurrent write, which may fail, was in progress.
-            raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why="409 Conflict"))
+            raise StorageUnavailable(Reason.of(Code.S3_FAILED, url=f"{self.config.url}/{key}", why="409 Conflict"))
         return "" if found == write_id else None
 
     def _read_write_id(self, key: str) -> str | None:
@@ -219,7 +220,7 @@ class S3Storage:
                 )
         except FileNotFoundError:  # a cleanup has aborted the upload
             why = "404 Not Found (NoSuchUpload)"
-            raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
+            raise StorageUnavailable(Reason.of(Code.S3_FAILED, url=f"{self.config.url}/{key}", why=why)) from None
         if not result["e_tag"]:
             raise StorageUnavailable(Reason.of("s3_write_unconfirmed", url=f"{self.config.url}/{key}"))
         return result["e_tag"]
@@ -238,7 +239,9 @@ class S3Storage:
                 self.upload(target, self.read_stream(source, 0, size), size, overwrite=True)
             return
         url = f"{self.config.url}/{target}"
-        raise StorageUnavailable(Reason.of("s3_copy_unconfirmed", source=source, url=url, attempts=MAX_COPY_ATTEMPTS))
+        raise StorageUnavailable(
+            Reason.of(Code.S3_COPY_UNCONFIRMED, source=source, url=url, attempts=MAX_COPY_ATTEMPTS)
+        )
 
     def _request_copy(self, source: str, target: str, size: int) -> None:
         if size > MAX_SERVER_COPY_BYTES:

@@ -5,6 +5,7 @@ import re
 from dataclasses import dataclass
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import JobS3Config, S3Config, read_proxies
 
@@ -32,17 +33,17 @@ def classify_failure(config: S3Config, url: str, failure: RequestFailure) -> Sto
     if failure.code == "NoSuchBucket":
         return StorageRefused(Reason.of("s3_no_bucket", url=config.url))
     if _has_expired(config, failure):  # retries use new keys as soon as they are saved
-        return StorageUnavailable(Reason.of("s3_expired", url=config.url, why=why))
+        return StorageUnavailable(Reason.of(Code.S3_EXPIRED, url=config.url, why=why))
     if failure.code in PATH_STYLE_CODES and not config.virtual_hosted:
-        return StorageRefused(Reason.of("s3_path_style", url=config.url, why=why))
+        return StorageRefused(Reason.of(Code.S3_PATH_STYLE, url=config.url, why=why))
     if failure.status in (401, 403) or failure.code == "AccessDenied":
-        return StorageRefused(Reason.of("s3_denied", url=url, why=why + _describe_keys(config)))
+        return StorageRefused(Reason.of(Code.S3_DENIED, url=url, why=why + _describe_keys(config)))
     if failure.code in WRONG_REGION_CODES:
-        return StorageRefused(Reason.of("s3_wrong_region", url=config.url, region=config.region, why=why))
+        return StorageRefused(Reason.of(Code.S3_WRONG_REGION, url=config.url, region=config.region, why=why))
     if "UnknownIssuer" in why and not isinstance(config, JobS3Config):
         why += "; for a private CA, pass --storage-ca FILE with --storage-endpoint, and join the nodes again"
     kind = StorageRefused if _is_permanent(failure) else StorageUnavailable
-    return kind(Reason.of("s3_failed", url=url, why=f"{why} ({_describe_route(config)})"))
+    return kind(Reason.of(Code.S3_FAILED, url=url, why=f"{why} ({_describe_route(config)})"))
 
 
 def _has_expired(config: S3Config, failure: RequestFailure) -> bool:

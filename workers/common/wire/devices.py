@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.hccl import HcclState
 
@@ -117,4 +118,4 @@ def describe_faults(devices: Iterable[DeviceStatus]) -> Reason | None:
         for each in devices
         if each.health == "failed"
     ]
-    return Reason.all([Reason.of("device_failed", device=name, why=why) for name, why in failed]) if failed else None
+    return Reason.all([Reason.of(Code.DEVICE_FAILED, device=name, why=why) for name, why in failed]) if failed else None

@@ -17,6 +17,7 @@ from mindspore import Parameter, Tensor
 
 from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.compute.blocks.custom_gradients import noting_repeats
 from workers.compute.blocks.differentiation import make_input
@@ -85,7 +86,7 @@ def try_as_python(
     if changes := [change for change in state.restore() if _is_side_effect(change)]:
         trial.reason = Reason.of("python_state", name=join_names(changes[:1]))
     elif not is_unchanged(arguments, given, tree) or not all(inputs_equal):
-        trial.reason = Reason.of("python_argument")
+        trial.reason = Reason.of(Code.PYTHON_ARGUMENT)
     elif _reads_moving_statistics(block):
         trial.reason = Reason.of("python_statistics")
     elif overriding := [cell for cell in block.cells[1:] if is_user_module(type(cell).__call__.__module__)]:
@@ -114,7 +115,7 @@ def compare_outputs(trial: PythonRun, compiled: Sequence[Array], *, is_strict: b
         return NOTHING
     for python, graph in zip(trial.outputs, compiled, strict=True):
         if python.shape != graph.shape or _differ(python, graph, limit):
-            return Reason.of("python_differs")
+            return Reason.of(Code.PYTHON_DIFFERS)
     return NOTHING
 
 
@@ -139,7 +140,7 @@ def _differ(python: Array, graph: Array, limit: float) -> bool:
 
 def may_depend_on_values(reason: Reason) -> bool:
     """Return whether a trial on other values of the same shapes could miss this reason to run a block as Python."""
-    return kind_of(reason) in ("python_alias", "python_argument", "python_differs")
+    return kind_of(reason) in (Code.PYTHON_ALIAS, Code.PYTHON_ARGUMENT, Code.PYTHON_DIFFERS)
 
 
 def describe_compile_error(error: Exception) -> Reason:
@@ -183,7 +184,7 @@ def _noting_assignments(trial: PythonRun, inputs: Sequence[Tensor]) -> Iterator[
         trial.assigned.update(position for position, item in enumerate(inputs) if item is tensor)
         names = [] if isinstance(tensor, Parameter) else _find_names(tensor)
         if len(names) > 1:
-            trial.reason = Reason.of("python_alias", name=names[0])
+            trial.reason = Reason.of(Code.PYTHON_ALIAS, name=names[0])
         return assign(tensor, index, value)
 
     with patch.object(Tensor, "__setitem__", assign_item):

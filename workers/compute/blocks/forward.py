@@ -15,6 +15,7 @@ from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
@@ -438,8 +439,8 @@ class ForwardPass:
         with copying_parameters(self._list_written()), autograd.recording(graph.records):
             outputs, keeps_inputs = graph.sample_outputs(block, inputs)
         if is_later and not keeps_inputs:
-            return Reason.of("python_argument")
-        is_strict = is_later and "python_differs" in self.blocks.suspects[_omit_shapes(key)]
+            return Reason.of(Code.PYTHON_ARGUMENT)
+        is_strict = is_later and Code.PYTHON_DIFFERS in self.blocks.suspects[_omit_shapes(key)]
         return compare_outputs(trial, outputs, is_strict=is_strict)
 
     def _list_written(self) -> list[Parameter]:

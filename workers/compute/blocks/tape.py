@@ -16,6 +16,7 @@ import numpy as np
 from mindspore import Parameter, Tensor
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.blocks.differentiation import backpropagate, make_input
 from workers.compute.cells.parameters import needs_gradient
@@ -199,7 +200,7 @@ class Tape:
                 sources.append(parameter)
                 self.note_uses([parameter.name])
             else:
-                raise ProgramError(Reason.of("blocks_unknown_source", block=self.records[-1].block, name=name))
+                raise ProgramError(Reason.of(Code.BLOCKS_UNKNOWN_SOURCE, block=self.records[-1].block, name=name))
         return sources
 
     def _find_parameter(self, key: int) -> Parameter | None:

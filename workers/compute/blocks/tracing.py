@@ -26,6 +26,7 @@ from mindspore import Parameter, Tensor, bfloat16, float32, nn
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.collector import pause_collector
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.progress import STARTUP
 from workers.compute.blocks.carried_state import (
@@ -462,7 +463,7 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
         tracing = run_trace(blocks, batch, weights)
         logs = ""
         if tracing.digest.hexdigest() != digest:
-            raise ProgramError(Reason.of("refused_gradients"))
+            raise ProgramError(Reason.of(Code.REFUSED_GRADIENTS))
     _check_recomputation(blocks, tracing)
     _check_half_storage_reads(blocks, tracing, weights)
     return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, logs)
@@ -573,7 +574,7 @@ def _run_again(
     try:
         return run_trace(blocks, batch, weights)
     except ProgramError as error:
-        if kind_of(Reason.from_error(error)) == "blocks_unknown_source":  # a tensor of the earlier pass
+        if kind_of(Reason.from_error(error)) == Code.BLOCKS_UNKNOWN_SOURCE:  # a tensor of the earlier pass
             refuse_carried(changes)
         raise
 

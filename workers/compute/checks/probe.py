@@ -11,6 +11,7 @@ import mindspore as ms
 import numpy as np
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.compute.device.cpu import numeric_cpu
@@ -55,7 +56,7 @@ def probe(engine: Step, state: State, page: ActivityPage) -> tuple[dict[str, str
     first = _digest_micro_batch(engine, page)
     gradient = _digest_micro_batch(engine, page)
     if gradient != first:
-        raise ProgramError(Reason.of("refused_gradients"))
+        raise ProgramError(Reason.of(Code.REFUSED_GRADIENTS))
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     reduced = model.reduced.copy()
@@ -88,7 +89,7 @@ def _describe_changed_rates(model: Model, before: dict[str, Array]) -> list[str]
     rates = {id(item) for item in list_hyperparameters(model.optimizer)}
     keys = (key for key, item in model.parameters.items() if id(item) in rates)
     changed = [model.parameters[key].name for key in keys if not np.array_equal(before[key], model.transfer.read(key))]
-    return [Reason.of("note_rate_in_place", name=changed[0])] if changed else []
+    return [Reason.of(Code.NOTE_RATE_IN_PLACE, name=changed[0])] if changed else []
 
 
 def mark_corrections(

@@ -22,6 +22,7 @@ import numpy as np
 from mindspore import Tensor
 
 from workers.common.errors import ProgramError, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.compute.blocks.carried_state import DISTANT_PASS, extrapolate, find_counters
 from workers.compute.blocks.python_state import Change, Opaque, PythonState, join_names
@@ -60,7 +61,7 @@ SPREAD_FACTOR = 10
 MAX_DIFFERENCE = 5e-5
 MAX_HALF_DIFFERENCE = 3e-2
 HALF_NAMES = frozenset({"float16", "bfloat16", "half"})
-SYMPTOMS = "refused_gradients", "heard_constant_noise"
+SYMPTOMS = Code.REFUSED_GRADIENTS, Code.HEARD_CONSTANT_NOISE  # without their variants for elastic scripts
 """The refusals whose cause this check may be able to name."""
 ASSIGNMENTS = "assign()", "assign_add()", "assign_sub()"
 NAME_SUFFIX = re.compile(r"(\.cell_contents|\[.*\])+$")
@@ -166,7 +167,7 @@ class PythonCheck:
             raise ProgramError(Reason.of("refused_default_graph", difference=difference))
         # A branch for other input shapes is compiled later.
         self._on_draw = self._refuse_draw if is_default else self._log_draw
-        return [Reason.of("note_explicit_graph", difference=difference)] if difference else []
+        return [Reason.of(Code.NOTE_EXPLICIT_GRAPH, difference=difference)] if difference else []
 
     @contextmanager
     def _noting_draws(self) -> Iterator[None]:
@@ -221,7 +222,7 @@ class PythonCheck:
         functions = _list_code(self._update)
         effects = list_effects(functions)
         written = {name for line in effects for name in line.names}
-        has_changed_rate = any(kind_of(note) == "note_rate_in_place" for note in notes)
+        has_changed_rate = any(kind_of(note) == Code.NOTE_RATE_IN_PLACE for note in notes)
         is_intended = any("learning_rate" in line.names and not line.is_local for line in effects)
         if has_changed_rate and not is_intended and (lines := list_augmented(functions)):
             return Reason.of("graph_rate_in_place", place=describe_places(lines, (), self._folder))

@@ -11,6 +11,7 @@ import re
 import sys
 
 from workers.common.error_text import summarize
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DEVICE_VARIABLE
 
@@ -55,9 +56,9 @@ def attribute_to_device(error: BaseException, summary: str) -> str:
     kind = os.environ.get(DEVICE_VARIABLE, "").upper()
     errors = [error, error.__cause__ or error]
     if any(isinstance(each, RuntimeError) and is_out_of_memory(each) for each in errors) and _has_accelerator():
-        return Reason.of("device_out_of_memory", kind=kind, why=summarize(summary))
+        return Reason.of(Code.DEVICE_OUT_OF_MEMORY, kind=kind, why=summarize(summary))
     if any(map(is_hardware_fault, errors)):
-        return Reason.of("device_error", kind=kind, why=summarize(summary))
+        return Reason.of(Code.DEVICE_ERROR, kind=kind, why=summarize(summary))
     return summary
 
 

@@ -9,6 +9,7 @@ import mindspore as ms
 from mindspore import Tensor, ops
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.common.wire.protocol import THREAD_POOL
@@ -56,7 +57,7 @@ class Device(ABC):
     def require_bf16(self) -> None:
         """Raise ProgramError unless both the device and MindSpore's kernels for it support bfloat16."""
         if not self.has_bf16_hardware():
-            raise ProgramError(Reason.of("device_no_bf16", device=self.read_name()))
+            raise ProgramError(Reason.of(Code.DEVICE_NO_BF16, device=self.read_name()))
         try:
             ones = Tensor([[1.0]]).to(ms.bfloat16)
             ops.matmul(ones, ones).to(ms.float32).asnumpy()
@@ -65,7 +66,7 @@ class Device(ABC):
             if not NAMES_BF16.search(str(error)):  # another precision would not help
                 raise
             raise ProgramError(
-                Reason.of("device_no_bf16_kernels", device=self.read_name(), version=ms.__version__)
+                Reason.of(Code.DEVICE_NO_BF16_KERNELS, device=self.read_name(), version=ms.__version__)
             ) from error
 
 

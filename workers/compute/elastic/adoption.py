@@ -11,6 +11,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.device.cpu import avoid_reference_convolution
@@ -143,7 +144,7 @@ def _list_example_steps(sampling: Sampling) -> list[int]:
 
 def _list_notes(work: Work, world: World, splitter: CellSplitter) -> Iterator[Reason]:
     sizes = {"workers": work.shards, "size": work.shard_batch, "batch": work.shards * work.shard_batch}
-    yield Reason.of("elastic_adopted", **sizes, steps=work.steps)
+    yield Reason.of(Code.ELASTIC_ADOPTED, **sizes, steps=work.steps)
     yield from splitter.notes
     if work.shards == 1:
         return

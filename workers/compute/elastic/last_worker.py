@@ -11,6 +11,7 @@ from pathlib import Path
 
 from workers.common import entry_points
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.protocol import Work
 from workers.compute.device.runtime import choose_device
@@ -44,7 +45,9 @@ class LastWorker:
         found = self._start(workspace, timeout)
         if isinstance(found, WorkerSummary):
             return found
-        if kind_of(found) != "elastic_last_timeout" and isinstance(again := self._start(None, timeout), WorkerSummary):
+        if kind_of(found) != Code.ELASTIC_LAST_TIMEOUT and isinstance(
+            again := self._start(None, timeout), WorkerSummary
+        ):
             return again
         raise ProgramError(Reason.of("elastic_last_worker", worker=self._work.shards - 1, why=found))
 
@@ -60,7 +63,7 @@ class LastWorker:
                     status = subprocess.run(command, input=request, check=False, **options)  # type: ignore[call-overload]
                     why = Reason.of("elastic_last_exit", status=status.returncode)
                 except subprocess.TimeoutExpired:
-                    why = Reason.of("elastic_last_timeout", seconds=round(timeout))
+                    why = Reason.of(Code.ELASTIC_LAST_TIMEOUT, seconds=round(timeout))
             return pickle.loads(answer.read_bytes()) if answer.exists() else why
 
 

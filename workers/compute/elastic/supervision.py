@@ -16,6 +16,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.common.errors import ProgramError, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, get_argument, kind_of
 from workers.compute.device.arrays import (
     LINK,
@@ -349,7 +350,7 @@ class UpdateSupervisor:
         """Refuse the cell if it has caused an error of the update. At startup, that includes the compiler's errors."""
         raise_if_fault(error)
         reason = Reason.from_error(error)
-        if kind_of(reason).startswith("optimizer_hidden_state"):
+        if kind_of(reason) in (Code.OPTIMIZER_HIDDEN_STATE, Code.OPTIMIZER_HIDDEN_STATE_IN_SCRIPT):
             name = get_argument(reason, "name").removeprefix("optimizer.cell.")
             raise self._make_refusal(Reason.of("elastic_cell_state", name=name)) from None
         if isinstance(error, CELL_ERRORS) or (isinstance(error, RuntimeError) and self.read_step is None):

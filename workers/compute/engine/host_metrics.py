@@ -14,6 +14,7 @@ import numpy as np
 from mindspore import Tensor, train
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, kind_of
 from workers.common.wire.protocol import Monitor
 from workers.compute.device.arrays import is_floating, to_host, to_numpy_type, view_tensor, wrap_array
@@ -96,7 +97,7 @@ def _compute_metric(
     except Exception as error:  # user code may raise anything
         raise_if_fault(error)
         label = repr(name_part_metric(name, part) if part else name)
-        raise ProgramError(Reason.of("metric_failed", name=label, why=f"{type(error).__name__}: {error}")) from error
+        raise ProgramError(Reason.of(Code.METRIC_FAILED, name=label, why=f"{type(error).__name__}: {error}")) from error
     return _name_values(name, result)
 
 
@@ -203,7 +204,7 @@ def _try_metric(name: str, metric: Any, batches: Sequence[BatchOutputs]) -> Valu
     except ProgramError as error:
         reason = Reason.from_error(error)
         cause = error.__cause__
-        if kind_of(reason) != "metric_failed" or cause is None:
+        if kind_of(reason) != Code.METRIC_FAILED or cause is None:
             raise
         lacks_inputs = _lacks_inputs(metric, batches, cause)
         outputs = batches[0].outputs

@@ -14,6 +14,7 @@ import numpy as np
 from mindspore import nn
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import DeviceArray, Value, are_equal, concatenate, digest_arrays, may_differ, to_host
 from workers.compute.device.transfer import Transfer
@@ -132,7 +133,7 @@ def refuse_constant_noise() -> Iterator[None]:
     before = read_generators()
     yield
     if read_generators() != before:
-        raise ProgramError(Reason.of("heard_constant_noise"))
+        raise ProgramError(Reason.of(Code.HEARD_CONSTANT_NOISE))
 
 
 def read_numeric_attributes(network: nn.Cell) -> dict[str, str]:

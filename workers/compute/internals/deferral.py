@@ -17,6 +17,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from mindspore.common.initializer import Initializer
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.compute.internals.cells import sharing_load_operator
 from workers.compute.internals.graph_cache import get_jit_executor, list_jit_parameters
@@ -75,7 +76,7 @@ def defer_initialization() -> Iterator[None]:
             yield
         except (ProgramError, RuntimeError, ValueError) as error:
             if any(text in str(error) for text in UNINITIALIZED_ERRORS):
-                raise ProgramError(Reason.of("weights_deferred_read")) from error
+                raise ProgramError(Reason.of(Code.WEIGHTS_DEFERRED_READ)) from error
             raise
 
 
@@ -92,7 +93,7 @@ def build_for_execution(build: Callable[[], Result], execution: str) -> tuple[Re
             wait_for_operators()  # operators report their errors later
         return result, []
     except ProgramError as error:
-        if execution != "eager" or kind_of(Reason.from_error(error)) != "weights_deferred_read":
+        if execution != "eager" or kind_of(Reason.from_error(error)) != Code.WEIGHTS_DEFERRED_READ:
             raise
     return build(), [Reason.of("weights_not_deferred")]
 

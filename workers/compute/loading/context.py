@@ -15,6 +15,7 @@ from mindspore import nn
 
 from workers import kernels
 from workers.common.errors import ProgramError, StorageError, UnfitNode
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
@@ -92,7 +93,7 @@ def select_kernels(work: Work, hooks: RankHooks, operators: OperatorSelector, ve
     from ..operators.kernels.operators import KernelOperators  # older versions of MindSpore cannot import it
 
     if version != kernels.VERSION:
-        raise UnfitNode(Reason.of("kernel_version_unknown", version=version, most=kernels.VERSION))
+        raise UnfitNode(Reason.of(Code.KERNEL_VERSION_UNKNOWN, version=version, most=kernels.VERSION))
     stop_pool_spinning()  # no graph will run
     hooks.cpu_kernels = Kernels(load_library(), work.threads)
     operators.cpu_kernels = KernelOperators(hooks.cpu_kernels)

@@ -12,6 +12,7 @@ import numpy as np
 from mindspore import Tensor, ops
 
 from workers.common.error_text import summarize
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import convert, read_tensor
@@ -83,13 +84,13 @@ class OperatorSelector:
         choice = "portable" if why else "fused"
         self.numeric_class[name] = f"{self.numeric_class.get(name, '')} {choice}".strip()
         if why:
-            note = Reason.of("fused_unused", name=name, why=why)
+            note = Reason.of(Code.FUSED_UNUSED, name=name, why=why)
             self.notes += [] if note in self.notes else [note]
             return
         if self._summary:
             self.notes.remove(self._summary)
         names = sorted({each.name for each, is_fused in self._is_fused.items() if is_fused})
-        self._summary = Reason.of("fused_used", name=", ".join(names))
+        self._summary = Reason.of(Code.FUSED_USED, name=", ".join(names))
         self.notes.append(self._summary)
 
 

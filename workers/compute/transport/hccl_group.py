@@ -34,6 +34,7 @@ from workers.collectives.side_channel import (
     schedule_rounds,
 )
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost, StepAborted, WorkerError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.hccl import choose_buffer_mib, is_one_mesh
@@ -126,7 +127,7 @@ class HcclGroup:
         if self._is_confirmed:
             return
         if why := self._find_damage():
-            raise DeviceUnusable(Reason.of("hccl_device_unusable", cause=self.failure or self._cause, why=why))
+            raise DeviceUnusable(Reason.of(Code.HCCL_DEVICE_UNUSABLE, cause=self.failure or self._cause, why=why))
         self._is_confirmed = True
 
     def _find_damage(self) -> Reason:
@@ -167,7 +168,7 @@ class HcclGroup:
             if not isinstance(first, HcclError):
                 raise first
             group.poll()  # a transfer may fail because its peer has died
-            self.failure = self.failure or Reason.of("hccl_broken", why=first)
+            self.failure = self.failure or Reason.of(Code.HCCL_BROKEN, why=first)
             raise PeerLost(group.rank, self.failure)
         finally:
             del error, first  # their tracebacks refer to this frame, and the cycle would keep the step's tensors
@@ -241,7 +242,7 @@ class HcclGroup:
                     stream.finish_test(batch)
                     return
             self._pause(side)
-        raise HcclError(Reason.of("hccl_stalled", seconds=f"{4 * self._recovery_seconds:g}"))
+        raise HcclError(Reason.of(Code.HCCL_STALLED, seconds=f"{4 * self._recovery_seconds:g}"))
 
     def _pause(self, side: Group, seconds: float = POLL_SECONDS) -> None:
         side.poll()
@@ -255,8 +256,8 @@ class HcclGroup:
             worked_seconds = time.perf_counter() - supervision.group.waiting
             heartbeat = clock.sample(worked_seconds, supervision.awaited, supervision.pending_bytes)
             if agree_on_stall(side, heartbeat):
-                stall = Reason.of("hccl_stalled", seconds=f"{clock.timeout_seconds:g}")
-                self.failure = Reason.of("hccl_broken", why=stall)
+                stall = Reason.of(Code.HCCL_STALLED, seconds=f"{clock.timeout_seconds:g}")
+                self.failure = Reason.of(Code.HCCL_BROKEN, why=stall)
                 raise PeerLost(side.rank, self.failure)
 
     def _tear_down(self) -> None:

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 from workers.common.errors import HcclError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 
 RUNTIME_LIBRARY = "libascendcl.so"
@@ -92,7 +93,7 @@ def _find_function(name: str) -> Callable[..., int]:
 def call(name: str, *arguments: Any) -> None:
     """Call a function of CANN without the GIL. Raises HcclError."""
     if status := _find_function(name)(*arguments):
-        raise HcclError(Reason.of("hccl_call_failed", name=name, status=status), status=status)
+        raise HcclError(Reason.of(Code.HCCL_CALL_FAILED, name=name, status=status), status=status)
 
 
 def create(name: str, *arguments: Any) -> int:

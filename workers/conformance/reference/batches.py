@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.conformance.generators import digest_global_generators
 from workers.conformance.reference.building import is_pipeline
@@ -171,11 +172,11 @@ def compare_batch(source: ProgramData, job: FedBatch, plain: PlainBatch) -> Reas
     if len(columns) != len(plain.columns):
         names = ", ".join(filter(None, plain.names)) or "-"
         counts = {"job": len(columns), "plain": len(plain.columns)}
-        return Reason.of("conformance_columns", dataset=source.name, names=names, **counts)
+        return Reason.of(Code.CONFORMANCE_COLUMNS, dataset=source.name, names=names, **counts)
     for number, (own, other) in enumerate(zip(columns, plain.columns, strict=True)):
         if not plain.is_random and not _are_close(own, other):
             place = {"column": number + 1, "sample": job.ids[0], "epoch": job.epoch + 1}
-            return Reason.of("conformance_batch", dataset=source.name, **place)
+            return Reason.of(Code.CONFORMANCE_BATCH, dataset=source.name, **place)
     return None
 
 
@@ -185,7 +186,7 @@ def compare_prompts(source: ProgramData, job: FedBatch) -> Reason | None:
     for index, ids in zip(job.ids, unpack_columns(job.columns)[0], strict=True):
         prompt = rollouts.text.train[index // rollouts.group_size].ids
         if not np.array_equal(ids[: len(prompt)], prompt):
-            return Reason.of("conformance_batch", dataset=source.name, column=1, sample=index, epoch=job.epoch + 1)
+            return Reason.of(Code.CONFORMANCE_BATCH, dataset=source.name, column=1, sample=index, epoch=job.epoch + 1)
     return None
 
 

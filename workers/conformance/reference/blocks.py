@@ -17,6 +17,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.device.arrays import is_floating
@@ -140,7 +141,9 @@ class BlockComparison:
                 self._compare_block(record, read, function, (args, kwargs))
                 self.agreeing.append(path)
             except Difference as difference:
-                raise Difference(Reason.of("conformance_in_block", name=path, difference=difference.reason)) from None
+                raise Difference(
+                    Reason.of(Code.CONFORMANCE_IN_BLOCK, name=path, difference=difference.reason)
+                ) from None
             except Exception as error:  # noqa: BLE001 - user code may raise anything
                 self.omitted[path] = describe_error(error, self._work)
             self._on_progress()

@@ -8,6 +8,7 @@ from typing import Any
 
 import mindspore.dataset as ds
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.conformance.reference import invariants, pipelines
@@ -78,7 +79,7 @@ def _compare_reading(
     if not difference and batch is not None and batch.rows:
         difference = _compare_rows(reading, unpack_columns(batch.rows[0]), held_out)
     if difference:
-        return Finding(Reason.of("conformance_data", dataset=reading.source.name, difference=difference))
+        return Finding(Reason.of(Code.CONFORMANCE_DATA, dataset=reading.source.name, difference=difference))
     return Finding(note=_describe_extent(reading))
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import combinations
 from operator import itemgetter
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.conformance.samples import Row
 
@@ -90,7 +91,7 @@ def compare_overlap(job: Run, held_out: Epoch, runs: Sequence[tuple[Run, Run]]) 
     usual = max(count_shared_rows(training[:1], evaluation[0]) for training, evaluation in runs)
     if not _is_excessive(count, usual, len(runs)):
         return None
-    return Reason.of("conformance_leak", count=count, total=len(set(held_out)), plain=usual)
+    return Reason.of(Code.CONFORMANCE_LEAK, count=count, total=len(set(held_out)), plain=usual)
 
 
 def _count_new_rows(epoch: Epoch, known: set[Row]) -> int:

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.protocol import Work
 from workers.conformance.reference.batches import ProgramData
@@ -20,7 +21,7 @@ def compare_sources(work: Work, data: ProgramData, job: Epochs) -> Finding:
     """Compare the sizes of the sources and, for a stream, its order."""
     difference = next(_list_differences(work, data, job), None)
     if difference is not None:
-        return Finding(Reason.of("conformance_data", dataset=data.name, difference=difference))
+        return Finding(Reason.of(Code.CONFORMANCE_DATA, dataset=data.name, difference=difference))
     notes = [Reason.of("conformance_sources_agree", dataset=data.name)]
     if job.windows:
         notes = [Reason.of("conformance_stream_agrees", count=sum(map(len, job.windows.values())))]

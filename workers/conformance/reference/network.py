@@ -11,6 +11,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.cells.names import allowing_renames
 from workers.compute.device.arrays import to_numpy_type
@@ -184,7 +185,7 @@ class PlainNetwork:
         """Give the parameters memory. That of streamed weights is a file, whose pages the kernel loads and evicts."""
         size = sum(item.nbytes for item in self.parameters)
         if self._method == "streamed" and 2 * size > shutil.disk_usage(".").free:
-            raise Unchecked(Reason.of("conformance_no_memory"))
+            raise Unchecked(Reason.of(Code.CONFORMANCE_NO_MEMORY))
         with tempfile.TemporaryFile(dir=".") as file:
             for item in self.parameters:
                 dtype = to_numpy_type(item.dtype)

@@ -7,6 +7,7 @@ plain MindSpore. The job's own training passes, which the check has compared, co
 from collections.abc import Sequence
 from functools import partial
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.conformance.recordings import SAMPLER_MISMATCH, RankRecording, ReferenceRequest, Unchecked
 from workers.conformance.reference.findings import (
@@ -46,7 +47,7 @@ class SamplerComparison:
             for step, error, limit in rows:
                 if not error <= limit:
                     numbers = {"step": step + 1, "error": f"{error:.2g}", "limit": f"{limit:.2g}"}
-                    return Finding(Reason.of("conformance_sampler", other=other, **numbers))
+                    return Finding(Reason.of(Code.CONFORMANCE_SAMPLER, other=other, **numbers))
             if rows:
                 largest = f"{max(error for _, error, _ in rows):.2g}"
                 notes.append(Reason.of("conformance_sampler_agrees", other=other, error=largest, last=rows[-1][0] + 1))

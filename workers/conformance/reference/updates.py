@@ -19,6 +19,7 @@ from mindspore import Parameter, Tensor, nn
 from mindspore.common.sparse_tensor import RowTensorInner
 from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.conformance.recordings import (
@@ -127,8 +128,8 @@ class UpdateComparison:
             return Finding(difference)
         if self._request.work.is_execution_default:
             layout = get_layout(self._request.recording)
-            return Finding(Reason.of("conformance_default_graph", layout=layout, difference=from_python))
-        return Finding(note=Reason.of("conformance_update_modes_differ", difference=from_python))
+            return Finding(Reason.of(Code.CONFORMANCE_DEFAULT_GRAPH, layout=layout, difference=from_python))
+        return Finding(note=Reason.of(Code.CONFORMANCE_UPDATE_MODES_DIFFER, difference=from_python))
 
     def _compare_clipping(self, updates: Sequence[OptimizerUpdate]) -> Reason | None:
         """Compare the optimizer's inputs. Both sides scale the same float32 gradients, whatever the job's precision."""
@@ -164,7 +165,7 @@ class UpdateComparison:
         found = _find_excess(changes, allowed)
         if found is None:
             return None
-        what = Reason.of("conformance_update", name=self._network.names[found.parameter], step=found.step + 1)
+        what = Reason.of(Code.CONFORMANCE_UPDATE, name=self._network.names[found.parameter], step=found.step + 1)
         return describe_tensor(what, found.job, found.plain)
 
     def _run(self, semantics: Semantics, change: Change | None = None) -> list[WeightChange]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.reports import Verdict
@@ -106,7 +107,7 @@ class Check:
         parts = self._survey.evaluation.sizes.values() or [total]  # each named source has its own batches
         expected = [min(size, length - begin) for length in parts for begin in range(0, length, size)]
         omitted = sum(expected[number] - len(batch.ids) for number, batch in batches.items())
-        return Reason.of("conformance_omitted", count=omitted, total=total) if omitted else None
+        return Reason.of(Code.CONFORMANCE_OMITTED, count=omitted, total=total) if omitted else None
 
     def _compare_passes(self) -> Iterator[Verdict]:
         request = self._request
@@ -214,7 +215,7 @@ def _locate_pass(job: JobPass) -> dict[str, int]:
 
 
 def _note_omission(what: Reason, why: Reason) -> Reason:
-    return Reason.of("conformance_part_skipped", what=what, why=why)
+    return Reason.of(Code.CONFORMANCE_PART_SKIPPED, what=what, why=why)
 
 
 def _compare_passes(request: ReferenceRequest, runner: ReferenceRunner, passes: Sequence[JobPass]) -> Iterator[Verdict]:
@@ -243,7 +244,7 @@ def _compare_passes(request: ReferenceRequest, runner: ReferenceRunner, passes: 
 def _require_equal_random_numbers(request: ReferenceRequest, runner: ReferenceRunner, job: JobPass) -> None:
     is_constant = request.work.execution == "graph" and request.method != "graph"
     if is_constant and runner.network.draws.has_used_global_generators():
-        raise Unchecked(Reason.of("conformance_constant_noise"))
+        raise Unchecked(Reason.of(Code.CONFORMANCE_CONSTANT_NOISE))
     if not runner.network.draws.is_exact(job.draws, is_graph=request.method == "graph"):
         raise Unchecked(Reason.of("conformance_not_replayable"))
 

@@ -24,6 +24,7 @@ import numpy as np
 from mindspore import Tensor, nn
 from mindspore.train import Model
 
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, abridge
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
@@ -127,7 +128,7 @@ class Progress:
             return
         extent = {"first": self._first_step + 1, "last": self.agreeing[-1] + 1, "workers": self._request.work.shards}
         omissions = self.omissions | ({Reason.of("conformance_script_steps", step=step + 1): why} if why else {})
-        notes = [Reason.of("conformance_part_skipped", what=what, why=cause) for what, cause in omissions.items()]
+        notes = [Reason.of(Code.CONFORMANCE_PART_SKIPPED, what=what, why=cause) for what, cause in omissions.items()]
         text = Reason.all([Reason.of("conformance_passed_script", **extent, **self.counts), *notes, *self.notes])
         self._publish(make_verdict(self._layout, "passed", text))
 

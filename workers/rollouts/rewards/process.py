@@ -15,6 +15,7 @@ from typing import Any
 
 from workers.common import entry_points
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.rewards import RewardRequest, RewardSource, Scores
 from workers.rollouts.rewards.answers import build_built_in_arguments
@@ -200,7 +201,7 @@ class RewardProcess:
         if self._has_secrets and "exception" in values:
             values["exception"] = values["exception"].partition(":")[0]
         why = Reason.of(reply["error"], name=source.label, **values)
-        return CallFailed(why, is_mistake=reply["error"] != "reward_raised")
+        return CallFailed(why, is_mistake=reply["error"] != Code.REWARD_RAISED)
 
 
 def locate_function(source: RewardSource) -> tuple[Path, str]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.text.readers.compression import decompress
@@ -96,7 +97,7 @@ def is_cut(fragment: str) -> bool:
 
 def reject_size(file: str, line: int) -> ProgramError:
     """Return the error for an oversized record."""
-    return ProgramError(Reason.of("text_record_size", where=locate(file, line), limit=f"{MAX_RECORD_CHARACTERS:,}"))
+    return ProgramError(Reason.of(Code.TEXT_RECORD_SIZE, where=locate(file, line), limit=f"{MAX_RECORD_CHARACTERS:,}"))
 
 
 def is_binary(sample: bytes) -> bool:

@@ -6,6 +6,7 @@ import reprlib
 from collections.abc import Iterator
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.text.readers.decoding import is_oversized, read_chunks, reject_size
 from workers.text.readers.record import Record, Source, locate
@@ -119,10 +120,10 @@ class JsonStream:
             value, end = self._decode()
         except ProgramError as error:
             kind = kind_of(error.args[0])
-            if kind == "text_record_size":
+            if kind == Code.TEXT_RECORD_SIZE:
                 self.is_at_oversized_value = True
                 return Record.of_error(reject_size(self._file, line), self._file, line)  # no traceback holds the text
-            is_damaged_line = not in_array and kind == "text_json"
+            is_damaged_line = not in_array and kind == Code.TEXT_JSON
             if not (is_damaged_line and self._skip_line()):
                 raise
             return Record.of_error(error, self._file, line)
@@ -227,4 +228,4 @@ class JsonStream:
     def _reject(self, why: str, position: int) -> ProgramError:
         line = self._line + self._buffer.count("\n", self.position, position)
         near = repr(self._buffer[max(self.position, position - 20) : position + 20])
-        return ProgramError(Reason.of("text_json", where=self.location, why=why, line=line, near=near))
+        return ProgramError(Reason.of(Code.TEXT_JSON, where=self.location, why=why, line=line, near=near))

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import revisions_folder
@@ -76,7 +77,7 @@ class ModelSource:
             return PretrainedModel(path, name, None)
         try:
             if isinstance(model, Path) or not HUB_ID.fullmatch(name):
-                raise ProgramError(Reason.of("hub_no_folder", model=repr(name)))
+                raise ProgramError(Reason.of(Code.HUB_NO_FOLDER, model=repr(name)))
             return self._download(repository, str(revision or "main"), weights, accepts_adapter)
         except (ProgramError, HubUnavailable) as error:
             similar = _find_similar_folder(path) if name else None

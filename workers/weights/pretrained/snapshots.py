@@ -23,6 +23,7 @@ import msgspec
 from workers.common import entry_points
 from workers.common.errors import HubUnavailable, ProgramError
 from workers.common.jobfolder.bundle import BundleError, check_name
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.redaction import redact_urls
 from workers.common.wire.hub_access import HubAccess
@@ -174,7 +175,9 @@ class Repository:
 
         def check_deadline() -> None:
             if time.monotonic() > deadline:
-                raise self._create_error("hub_unavailable", snapshot.commit, f"{LICENSE_TIMEOUT_SECONDS:g} s timeout")
+                raise self._create_error(
+                    Code.HUB_UNAVAILABLE, snapshot.commit, f"{LICENSE_TIMEOUT_SECONDS:g} s timeout"
+                )
 
         try:
             self._request(snapshot.commit, missing, check_deadline)
@@ -240,7 +243,7 @@ class Repository:
 
     def _request(self, revision: str, files: Sequence[str] = (), poll: Callable[[], None] = lambda: None) -> Any:
         if self.access.is_offline:
-            raise self._create_error("hub_offline", revision)
+            raise self._create_error(Code.HUB_OFFLINE, revision)
         result = _run_client(self.access, [self.name, revision, *files], poll)
         if "error" in result:
             raise self._create_error(result["error"], revision, result["why"])
@@ -250,7 +253,7 @@ class Repository:
         hub = self.access.public_endpoint
         why = redact_urls(why)
         reason = Reason.of(code, model=self.name, revision=revision, hub=hub, cache=self.access.cache, why=why)
-        if code != "hub_unavailable":
+        if code != Code.HUB_UNAVAILABLE:
             return ProgramError(reason)
         return HubUnavailable(reason if self.access.is_mirror else Reason.of("hub_suggest_mirror", why=reason))
 
@@ -280,5 +283,5 @@ def _run_client(access: HubAccess, arguments: Sequence[str], poll: Callable[[], 
         finally:
             process.kill()
     if process.returncode:
-        return {"error": "hub_unavailable", "why": f"exit code {process.returncode}: {errors.strip()[-300:]}"}
+        return {"error": Code.HUB_UNAVAILABLE, "why": f"exit code {process.returncode}: {errors.strip()[-300:]}"}
     return json.loads(output)

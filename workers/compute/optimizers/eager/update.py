@@ -13,6 +13,7 @@ from mindspore import Parameter, Tensor, nn
 from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
 from workers.common.errors import ProgramError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
 from workers.compute.device.arrays import copy_tensor
@@ -64,7 +65,7 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
             raise ProgramError(Reason.of("refused_update"))
         for path, value in self.hash_variables().variables.items():
             if before.variables.get(path) != value:
-                raise ProgramError(Reason.of("optimizer_hidden_state", name=path.replace(".__class__", "")))
+                raise ProgramError(Reason.of(Code.OPTIMIZER_HIDDEN_STATE, name=path.replace(".__class__", "")))
         if moved := [item.name for item, memory in memories if item.data_ptr() != memory.data_ptr()]:
             raise ProgramError(Reason.of("optimizer_not_in_place", name=moved[0]))
 
