@@ -240,8 +240,7 @@ class CellSplitter:
         if self._has_forward_state:  # the further call would change it again
             usage = replace(usage, calls_again=False)
             is_compiled = is_graph_mode() or hasattr(type(self._cell).construct, "__wrapped__")
-            # A graph merges equal calls, and after `set_grad` the gradient reuses the first.
-            if usage.calls > 1 and not (is_compiled or self.network.requires_grad):
+            if usage.calls > 1 and not is_compiled:  # a graph merges equal calls
                 self.notes.append(Reason.of("elastic_forward_twice", where=self._where, name=type(self._cell).__name__))
         update = CellUpdate(self._cell, self._weights, stand_in.muster_scratch, len(flatten_results(agreement.outputs)))
         collectives = collectives if self._workers > 1 else ()
