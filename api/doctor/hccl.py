@@ -2,6 +2,10 @@
 
 They share one job, whose weights after all of them are compared with the host path's. A failed check ends that job,
 and the next one starts another.
+
+The check samples the smaller rank counts, because each takes a rescale and a setup. A protocol can work on 16 ranks and
+fail on 12, so beside the powers of two, the sample has 3, three quarters of the ranks, and all but one. Other counts
+rely on each generation's self-test, and on the fallback to the host.
 """
 
 import time

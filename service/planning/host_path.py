@@ -1,6 +1,10 @@
 """Bandwidth models of the transports of Muster's programs on accelerators: through host memory, or with HCCL.
 
-docs/decisions/parallelism.md gives the source of each default. None was measured on an accelerator.
+No default was measured on an accelerator.
+
+Of the default bandwidths, `pcie` is the empirical value in MindStudio Insight's manual, and `reduce` comes from one
+measurement of a 64 MB all-reduce on two x86 ranks. The others are assumed. HCCL is assumed to reach 75% of a link
+within a node, and 100 Gbit/s per device across nodes, until `muster doctor` has measured it.
 """
 
 from dataclasses import dataclass

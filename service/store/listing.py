@@ -2,6 +2,8 @@
 
 A cursor identifies the last row of a page, so new jobs do not shift later pages. In a grouped listing, a sweep is
 represented by the first of its matching jobs in the sort order, so that it appears on exactly one page.
+
+A job whose sort value changes between two pages can be repeated or skipped.
 """
 
 import base64

@@ -13,6 +13,10 @@ needed.
 The memfd's seals forbid shrinking and other writable mappings. Before Linux 5.1 there is no write seal, and only
 same-user access protects the buffer. Ranks fall back to TCP without memfd or a shared /proc, and for buffers under 32
 KB, where a page fault costs as much as the copy.
+
+The alternatives are worse. POSIX shared memory leaks after SIGKILL, and containers limit it to 64 MB.
+`process_vm_readv` copies and needs ptrace permission, and ring buffers copy twice. Passing descriptors over Unix
+sockets needs another listener and handshake.
 """
 
 import ctypes

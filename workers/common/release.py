@@ -1,6 +1,10 @@
 """The release of this installation. Only ranks of one release share a process group.
 
 The controller runs this file on its own to read a node's release, so it imports only the standard library.
+
+A controller of 0.4.0 does not compare releases, so ranks add theirs to the probe's digests when it leads. It then
+rejects a joining rank of another release without interrupting training. A job with `determinism: relaxed` in blocks or
+eager mode compares no digest, so its ranks refuse each other only at the rendezvous.
 """
 
 import re

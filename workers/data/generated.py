@@ -1,4 +1,8 @@
-"""A GeneratorDataset without an index. Its first pass is kept in memory, and each later pass is compared with it."""
+"""A GeneratorDataset without an index. Its first pass is kept in memory, and each later pass is compared with it.
+
+Replaying the passes would be a guess, since calls such as `get_dataset_size` also consume one. All passes are compared
+if one of them changes the generator's Python objects. Other generators get 5% of a rank's time.
+"""
 
 import copy
 import inspect

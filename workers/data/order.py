@@ -1,4 +1,7 @@
-"""Memory-mapped permutations, so that shuffling a large dataset takes no private memory."""
+"""Memory-mapped permutations, so that shuffling a large dataset takes no private memory.
+
+A computed permutation would need no storage, but would change the sample order of existing programs.
+"""
 
 import logging
 import weakref

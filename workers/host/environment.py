@@ -1,4 +1,8 @@
-"""Environment variables of a rank: an allowlist from the host, overridden by the job spec, then by Muster."""
+"""Environment variables of a rank: an allowlist from the host, overridden by the job spec, then by Muster.
+
+The visibility variables of all other device kinds are emptied. MindSpore takes any accelerator whose plugin loads, and
+Ray hides none from an actor that requested none.
+"""
 
 import platform
 from collections.abc import Mapping

@@ -2,6 +2,9 @@
 
 Linux allocates a page on the node of the CPU that first touches it, so the rank's memory follows without a policy. A
 rank gets the whole node, because fixed cores could be busy ones. Tested on mock sysfs folders, not on hardware.
+
+A rank stays unbound if each rank of the NUMA node would get fewer CPUs than `MIN_CPUS`, `threads` or `resources.cpu`,
+as in a small cpuset. The effect of binding on speed is not measured.
 """
 
 import math

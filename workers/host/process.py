@@ -115,7 +115,8 @@ def spawn(  # noqa: PLR0913
     """Start a rank process in its own process group and folder; it gets only `env` and the kernel cache.
 
     It gets no session of its own: Linux schedules each session as one group, and ranks that share cores would no longer
-    yield to each other (docs/decisions/reproducibility.md). `cpus` is its affinity, if any.
+    yield to each other, although MindSpore's threads spin on `sched_yield`. A lower priority would also slow the
+    computation. `cpus` is its affinity, if any.
     """
     folder.mkdir(parents=True, exist_ok=True)
     cache = prepare_kernel_cache(env)

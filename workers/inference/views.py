@@ -1,6 +1,9 @@
 """Execution of a network through views of its cells, which replace some `construct` methods and change no cell.
 
-On CPUs, the replacements compute on NumPy arrays that share the tensors' memory; see docs/decisions/reproducibility.md.
+On CPUs, the replacements compute on NumPy arrays that share the tensors' memory.
+
+A decoding step has about 30 operators per layer, each on one token, and MindSpore takes longer to launch them than to
+read the weights. Calling only the matrix products from a graph keeps that cost.
 """
 
 from collections.abc import Callable, Mapping

@@ -9,6 +9,9 @@ is less than three times a fine-tune's first losses.
 
 A new phase of a mixture announces a change of the loss. The start of a branch does not, because a branch must decide as
 its spec does from step 0.
+
+A rollback never returns to a state that it has undone. After a rollback from step 250 to step 100, a bad step 320
+restores step 100 again, not step 200.
 """
 
 import math

@@ -3,6 +3,9 @@
 Step headers are all-gathered in a logarithmic number of rounds (`distances`), and gradients are reduced within the
 blocks of a `Grid` (consecutive ranks, unrelated to `execution: blocks`), then along its lanes (one rank of each block).
 With 300 ranks, each needs about 40 connections.
+
+The controller selects a full mesh instead if any host predates this topology, and during the handover of a layout
+change.
 """
 
 from dataclasses import dataclass

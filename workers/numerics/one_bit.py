@@ -3,6 +3,12 @@
 Each block of 256 values is rotated, and encoded as its signs and one scale. The rotation depends only on a key and the
 block's identity. Blocks are first rounded to small integers, so that all sums and matmuls are exact. The result is
 therefore bitwise independent of the BLAS library's summation order, and of which blocks are processed together.
+
+A code takes 1.06 bits per value. The squared error is about 57% of the block's squared norm, and is independent between
+blocks, micro-batches and steps.
+
+Each micro-batch is sent separately, because a sum of codes does not fit in one bit. With k micro-batches per rank, the
+traffic therefore falls by a factor of at most 60 / (k + 1). This all-reduce does not overlap the backward pass.
 """
 
 import hashlib

@@ -2,6 +2,9 @@
 
 It reports each rank's exit code to the host, and kills a rank whose host disconnects. The server must not run MindSpore
 operations, because a multithreaded process cannot fork safely.
+
+A node runs one server per environment, because MindSpore reads variables at import. A change to Muster's or MindSpore's
+files starts a new one.
 """
 
 import contextlib

@@ -3,6 +3,9 @@
 In blocks and eager mode, a rank builds its partition for another layout without compiling. Partitions share the
 tensors that they have in common. The previous partition is kept until all members have entered the new layout, because
 until then a failure may make the controller continue in either one. Its next plan selects one.
+
+Page faults in the new partition dominate the transfer. Taking them in advance on another thread raises the peak memory,
+and without a spare core it mostly moves the stall to the preceding step.
 """
 
 from collections.abc import Iterator

@@ -5,6 +5,8 @@ reports a fault, or if its hosts cannot be terminated. witnesses.py has the quar
 
 A device's penalties have a short expiry, which is renewed while the fault lasts. Recovery needs no further state, and
 survives a restart of the controller.
+
+A quarantine's reason names no job, because all teams see it, also in the status of their waiting jobs.
 """
 
 from collections.abc import Collection, Container, Iterable, Mapping

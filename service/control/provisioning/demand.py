@@ -10,6 +10,8 @@ cluster every job is too large.
 A blocked gang gets workers only if it could use them. It is packed as if later jobs were suspended and earlier ones
 shrunk. Otherwise an urgent job could never preempt on a cluster smaller than itself, or new workers would idle behind a
 long job.
+
+If only ranks within a quota counted, the team `default`, which has none, could never start a job on an empty cluster.
 """
 
 from collections import Counter, defaultdict

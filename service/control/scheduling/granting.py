@@ -5,6 +5,9 @@ served in descending order. Within a priority, the team with the smallest weight
 
 Between teams, a job requests each intermediate size, so that the elastic policy's bonus for its current size cannot
 override fair share.
+
+A rank moves between teams only if the receiver is then still no better off. Indivisible shares would otherwise
+alternate.
 """
 
 from collections import Counter, defaultdict

@@ -3,6 +3,8 @@
 A graph refers to the parameters of the first such block, the template. To run another block, the template's parameters
 alias that block's memory. MindSpore keeps the first run's addresses in some graphs, so for those graphs each block's
 weights are copied to staging tensors instead.
+
+Graphs return flat tuples. On the tape, a `None` among the outputs raises, and a dict silently gives zero gradients.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

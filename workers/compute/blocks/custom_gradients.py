@@ -5,6 +5,9 @@ output in place of the others'. So each call is compiled as `stop_gradient(const
 term has the custom gradient. All calls of that term have the same output, and adding it changes no bit.
 
 Copying the cell is no remedy, because a loop or a helper function has one call site for all its calls.
+
+The block runs as Python instead if such a cell calls `super()`, takes or returns a container other than a flat tuple of
+outputs, or has more than eight inputs and outputs.
 """
 
 from collections.abc import Callable, Collection, Iterator

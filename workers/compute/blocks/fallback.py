@@ -2,6 +2,9 @@
 
 The compiler drops side effects and turns random draws into constants. Every rank must run a block in the same way,
 although each tries a new input shape on its own micro-batch. See `may_depend_on_values`.
+
+An attribute that other code changes keeps its block uncompiled if it is a tensor, a float or a container. A flag, an
+integer or a string compiles once for each value.
 """
 
 import inspect

@@ -1,4 +1,7 @@
-"""The forward pass of the block executor: runs the user's `construct` and intercepts its calls of blocks."""
+"""The forward pass of the block executor: runs the user's `construct` and intercepts its calls of blocks.
+
+Random numbers are keyed by call position, so that skipped calls, partitions and recomputation do not shift them.
+"""
 
 import inspect
 import random

@@ -3,6 +3,9 @@
 A layer has one chunk of tokens for each partition, in any layout. Each chunk is normalized on its own, and the chunks'
 gradients of the norm's weight are added along the fixed tree. A `ctx.Sum` gets an all-gather of the normalized chunks,
 and its all-reduce becomes a reduce-scatter. Between the layers, a rank holds only its own chunks.
+
+A model keeps whole tokens on each rank if it has experts, latent attention, norms after its branches, or fewer
+key-value heads than `parts`. So do users' programs, and jobs on CPUs.
 """
 
 import zlib

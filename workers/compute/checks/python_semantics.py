@@ -5,6 +5,9 @@ that it keeps. Only a program whose source may have such effects runs as Python,
 
 The conformance check cannot find these cases, because a rare draw or a counter has no effect in the steps that it
 compares. No number of trial values shows that nothing depends on a counter, so its flow is read from the source.
+
+A dropped or changed effect is found if, on perturbed weights, the first micro-batch's loss or a stage's output differs
+from Python's by more than 0.005%, or 3% in 16 bits and on accelerators, and by more than rounding errors explain.
 """
 
 import logging

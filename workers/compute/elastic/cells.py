@@ -3,6 +3,13 @@
 A cell with its own code, for clipping, loss scaling or an average, still runs that code. Its network is replaced by a
 `StandIn`, which returns the real loss, and whose gradient is the all-reduced one. comparison.py shows at startup that
 this gives the cell's own update, and supervision.py that it continues to.
+
+Dicts count as outputs. Python numbers and arrays that the network returns keep their first values, which the
+conformance check reports.
+
+The parameters of a cell's `jit_class` attributes are training state, although `get_parameters` omits them.
+
+One custom gradient covers all weights, because MindSpore compiles one per weight slowly.
 """
 
 import linecache

@@ -3,6 +3,15 @@
 A test function takes the network's place on the cell's own side. It is cheap, needs no random numbers, and depends on
 each weight and column, so a cell that changes its inputs or evaluates the loss elsewhere gets another gradient. The
 conformance check compares the real network's gradients.
+
+A parameter's gradient hook runs in the network's backward pass, for each worker. If the cell adds a term to the
+gradient, only an idempotent hook passes the comparison.
+
+The rank computes only the optimizers' gradients, so a cell that uses another, as in a global norm, fails the
+comparison.
+
+A cell may reshape the columns after the first if the real network has the same outputs and gradients for both shapes of
+the first batch.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -2,6 +2,9 @@
 
 In every step, the stand-in records how the cell has used it. What the cell does with its other values shows only in the
 result, so a *trial* runs the update on other values, compares the state, and undoes it. See docs/decisions/scripts.md.
+
+On an NPU, trials overwrite and restore the step's own gradients. These are views, whose offsets a compiled graph also
+applies to any other input.
 """
 
 import dis

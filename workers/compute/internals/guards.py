@@ -1,6 +1,10 @@
 """Version guards: the builds of MindSpore on which each native hook may run; see docs/decisions/runtime.md.
 
 A wrong native call crashes the process or corrupts its memory. So a hook checks its guard first, even before its probe.
+
+A hook must be worth its risk. Muster has none for faster gradient norms in machine code, for reading a sleep's deadline
+from a rank's memory, or for deferring SciPy's import, which would save 0.3 to 0.6 of the 3.5 CPU seconds that importing
+MindSpore takes.
 """
 
 import platform

@@ -12,6 +12,10 @@ Each input of the split, in MindSpore 2.10 with oneDNN 3.10, has its own remedy:
 - In a pool of more than four threads, oneDNN's kernels choose their thread count by timing, so a rank uses at most
   four.
 - On x86-64, pool threads flush denormals to zero and the main thread does not, so the main thread is set to flush too.
+
+Narrowing the affinity mask does not reach MindSpore's count, and an `LD_PRELOAD` library would have to be loaded before
+the fork server knows the job. `dnnl_threadpool_interop_set_max_concurrency` applies to the calling thread alone, and
+MindSpore 2.7.0 lacks it.
 """
 
 import ctypes

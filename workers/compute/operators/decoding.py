@@ -1,10 +1,18 @@
 """The operators of a rollout on Ascend: attention to a key-value cache, and sampling.
 
 Attention's operands have the layout BSH, which is (sequences, tokens, heads × size). The recipes of stored jobs may use
-SBH, with the tokens first, in which CANN transposes the cache of a large batch. See docs/decisions/runtime.md.
+SBH, with the tokens first, in which CANN transposes the cache of a large batch.
 
 Attention to the cache uses the training kernel with a mask. CANN's inference kernels may be faster, but the emulator
 lacks them.
+
+The cache grows in blocks of 64 tokens, since CANN would copy a range of a larger cache for every token. Latent
+attention caches only the latent vector and the rotary key: on the emulator, one layer of DeepSeek-V3 takes 0.21 GB
+instead of 16.1 GB for 64 sequences of 2,560 tokens. Growth fragments MindSpore's pool, which memory estimates omit: a
+Qwen3-8B cache of 24.2 GB reserved up to 29.2 GB.
+
+DeepSeek-V3's 576 cached values are padded to 640, because CANN would pad a copy. Adapters are not merged, because bf16
+would round a small update away.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,6 +2,10 @@
 
 If every tensor that the rank holds has the same initial value and the same update expression in both, then by
 induction it has the same value after every step.
+
+A list of safe classes would miss users' classes, and options such as `clip=True`. A trial step would miss clipping that
+triggers later. Searching the rank's own graph for reductions would miss shapes and counts, which compile to constants.
+Replicating a coupled optimizer would lose the memory savings for which the layout was chosen.
 """
 
 import re

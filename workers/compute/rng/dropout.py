@@ -2,6 +2,8 @@
 
 Each value is a hash of (key, element index). The key is set from (seed, step, micro-batch, layer) before each
 micro-batch and advances with each call, so no RNG state needs to be checkpointed.
+
+Feeding NumPy masks instead would add copies and change the network's inputs.
 """
 
 import hashlib

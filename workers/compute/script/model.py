@@ -2,6 +2,9 @@
 
 The loop always starts with the script's own arguments. To resume, it is left after `on_train_begin` and entered again
 at the checkpoint's epoch with the same callback parameters, so callbacks cannot tell the difference.
+
+The baseline is taken after `on_train_begin`, and the last snapshot before `on_train_end`. Both callbacks run in every
+attempt, so the resources that they open and close need no serialization.
 """
 
 import functools

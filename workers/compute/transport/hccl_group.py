@@ -10,6 +10,8 @@ After a lost peer, a survivor aborts its busy streams, destroys its communicator
 quarter of `limits.step`. If any of this fails, it exits and is replaced, which quarantines no node. A peer that is lost
 during the setup is worse: `HcclCommInitRootInfo` cannot be interrupted, so its thread stays until HCCL's connection
 timeout, and later generations use the host until then.
+
+`HcclGetCommAsyncError` does not report a dead peer, so it cannot replace the side channel.
 """
 
 import logging

@@ -11,6 +11,9 @@ adjacent parts, and `HcclBroadcast` one call for each owner.
 Beyond a mesh, `HcclAlltoAllV` first all-gathers the counts and waits for its stream. HCCL skips that all-gather on an
 A3 within a super node, and from CANN 9.1 on 910B nodes with equal rank counts and buffers of at least 80 MiB. Muster
 uses batches there too: the emulator models neither case, and a rescale to unequal nodes would bring the wait back.
+
+Muster makes no group calls. They are missing in CANN 8.5. In 9.0, they use eight lanes with a barrier after each slice,
+which deadlocks on rank counts such as 9, 12 and 24. Whether 9.1.0 has HCOMM's fix is unconfirmed.
 """
 
 import ctypes

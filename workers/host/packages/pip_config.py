@@ -2,6 +2,9 @@
 
 `python -P pip_config.py ARGUMENT...` runs `uv pip sync` with this configuration. `make setup` and the Dockerfile do so
 before anything else is installed, so this module imports only the standard library.
+
+The supported options are `index-url`, `extra-index-url`, `no-index`, `find-links`, `constraint`, `no-binary`,
+`only-binary`, `pre`, `trusted-host`, `cert`, `client-cert`, `proxy`, `timeout` and `retries`.
 """
 
 import configparser
