@@ -5,7 +5,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing, nullcontext
+from contextlib import closing
 from pathlib import Path
 
 import mindspore as ms
@@ -81,7 +81,8 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
         run.end()
 
     assert list_files(home) == list_files(plain / "home")
-    for name in ("out/train.log", "out/steps.csv", "out/late.csv"):
+    renamed = "out/top-13.txt", "out/archive/old.txt", "out/previous.txt", "out/phase-13/notes.txt"
+    for name in ("out/train.log", "out/steps.csv", "out/late.csv", *renamed):
         assert (home / name).read_text() == (plain / "home" / name).read_text()
     for name in ("runs.db", "out/new.db"):
         assert read_steps(home / name) == read_steps(plain / "home" / name)
@@ -186,15 +187,20 @@ def test_a_change_by_another_process_during_the_start_is_not_lost_silently(tmp_p
         else:
             (out / name).write_text("other")
         run.send_plan(1)
-        with pytest.raises(LocalFailed) if name == "runs.db" else nullcontext():
-            run.wait_all(("finished",), 1)
+        if name == "runs.db":
+            with pytest.raises(LocalFailed, match=pattern("elastic_outside_contested")):
+                run.wait_all(("finished",), 1)
+            assert run.ranks[0].report.failure.kind == "storage"  # the service restarts the job
+            run.wait_all(("ready",), hosts=[run.add()])
+            run.send_plan(2, [1], restores=True)
+        run.wait_all(("finished",), len(run.ranks), [len(run.ranks) - 1])
     finally:
         run.end()
+    notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[-1].records}
     if name == "runs.db":
-        assert has_code(run.ranks[0].report.failure.summary, "elastic_outside_database")
-        assert read_steps(out / name) == [(-1,)]
+        assert name in notes["elastic_outside_shared"]
+        assert read_steps(out / name) == [(-1,), (1,), (2,)]
     else:
-        notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[0].records}
         assert name in notes["elastic_outside_overwritten"]
 
 

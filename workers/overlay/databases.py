@@ -3,6 +3,7 @@
 import fcntl
 import os
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -18,6 +19,14 @@ DATABASE_LOCK = 510, (1 << 30) + 2
 WAL_INDEX_LOCK = 1, 128
 """The length and start of the read locks that a connection in WAL mode holds for as long as it is open."""
 BUSY_SECONDS = 60.0
+
+
+class DatabaseConflict(Exception):
+    """Another process has written to the real databases `paths` since a run copied them."""
+
+    def __init__(self, paths: list[Path]) -> None:
+        super().__init__(paths)
+        self.paths = paths
 
 
 def is_database(path: Path) -> bool:
@@ -63,8 +72,8 @@ def has_changed(database: Path, journal: Journal, upper: UpperLayer | None = Non
     return differs(database) or differs(Path(f"{database}{WAL}"))
 
 
-def publish_database(target: Path, upper: UpperLayer) -> None:
-    """Give a real database the content of its private copy in one transaction. Raises OSError."""
+def publish_database(target: Path, upper: UpperLayer, has_conflict: Callable[[], bool]) -> None:
+    """Give a real database the content of its private copy in one transaction. Raises OSError or DatabaseConflict."""
     import sqlite3  # noqa: PLC0415 - some builds of Python lack it
 
     source = upper.locate(target)
@@ -72,13 +81,16 @@ def publish_database(target: Path, upper: UpperLayer) -> None:
         place.unlink()
     deadline = time.monotonic() + BUSY_SECONDS
 
-    def check_deadline(status: int, remaining: int, total: int) -> None:
-        if status != sqlite3.SQLITE_DONE and time.monotonic() > deadline:
+    def check_progress(status: int, remaining: int, total: int) -> None:
+        if status == sqlite3.SQLITE_OK:
+            if remaining == total - 1 and has_conflict():  # the first page has taken the write lock
+                raise DatabaseConflict([target])
+        elif status != sqlite3.SQLITE_DONE and time.monotonic() > deadline:
             raise TimeoutError(f"{target}: database is locked")
 
     try:
         with closing(sqlite3.connect(source)) as private, closing(sqlite3.connect(target)) as real:
-            private.backup(real, progress=check_deadline)
+            private.backup(real, pages=1, progress=check_progress)
             # A later real schema must not get the version under which a connection has cached the private one.
             version = max(each.execute("PRAGMA schema_version").fetchone()[0] for each in (private, real))
             real.execute(f"PRAGMA schema_version = {version}")

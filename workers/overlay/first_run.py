@@ -1,5 +1,6 @@
 """The stored record of a job's first run: its baseline, and the content of each file in it that the job has changed."""
 
+import json
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -79,6 +80,15 @@ class FirstRun:
     def record_publication(self, since: int) -> None:
         """Store the result of `publish_changes`, unless an earlier run has."""
         self._storage.put(f"{self._folder}/published", str(since).encode())
+
+    def list_shared_databases(self) -> list[Path]:
+        """Return the databases that all runs use directly, because another process writes to them too."""
+        return list(map(Path, json.loads(self._storage.read(f"{self._folder}/databases") or "[]")))
+
+    def share_databases(self, paths: Iterable[Path]) -> None:
+        """Add to those databases."""
+        names = sorted(map(str, {*self.list_shared_databases(), *paths}))
+        self._storage.replace(f"{self._folder}/databases", [json.dumps(names).encode()])
 
     def _restore_file(self, path: Path, stamp: Stamp, place: Path) -> bool:
         key = self._name_content(path, stamp)

@@ -6,6 +6,7 @@ import shutil
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from workers.overlay import databases
@@ -22,6 +23,7 @@ def publish_changes(view: Overlay, since: float = math.inf, relocate: Relocation
 
     A later run of the same code passes the first run's result as `since`. The entries that have changed since then
     stay as they are, so that run adds what is missing, replaces what is stale on its own node, and removes nothing.
+    Raises DatabaseConflict.
     """
     publisher = _Publisher(view, since, relocate)
     publisher.write_databases()
@@ -71,8 +73,11 @@ class _Publisher:
                 continue
             self._database_files.update(files)
             if is_stale and databases.has_changed(database, self._journal, self._upper):
-                databases.publish_database(database, self._upper)
+                databases.publish_database(database, self._upper, partial(self._has_conflict, database))
                 self.change_times.append(max(each.st_ctime_ns for each in map(read_status, files) if each))
+
+    def _has_conflict(self, database: Path) -> bool:
+        return self._since == math.inf and databases.has_changed(database, self._journal)
 
     def write_entries(self) -> None:
         for path in self._journal.list_paths(*WRITES):

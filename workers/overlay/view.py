@@ -72,6 +72,9 @@ class Overlay:
                 self.upper.mark(path, SHARED)
         self.has_connected = False
         """Whether this process has opened an SQLite connection in the view."""
+        self.shared_databases: set[Path] = set()
+        self.denied_deletions: set[Path] = set()
+        """The shared databases in which this process has tried to delete rows or a table."""
         self._is_installed = False
         self._mode = Mode.OFF
 
@@ -89,6 +92,39 @@ class Overlay:
     def leave(self) -> None:
         """Use the real files, also in child processes. See `publish_changes` for the private ones."""
         self._set_mode(Mode.OFF)
+
+    def share_database(self, database: Path) -> None:
+        """Use a real database, unless the view has a copy of it. Call it outside the view."""
+        if self.upper.has_entry(database):
+            return
+        if not self.shared_databases:
+            self._deny_deletions()
+        self.shared_databases.add(database)
+        for path in databases.list_files(database):
+            self.upper.share_file(path)
+
+    def _deny_deletions(self) -> None:
+        """Startup code that clears its old results would delete the job's own rows whenever a rank joins."""
+        import sqlite3  # noqa: PLC0415 - some builds of Python lack it
+
+        create = sqlite3.connect
+
+        def authorize(path: Path, action: int, table: str | None, _: object, schema: str | None, *__: object) -> int:
+            is_deletion = action == sqlite3.SQLITE_DELETE and schema == "main" and not str(table).startswith("sqlite_")
+            if is_deletion and self._mode == Mode.COPY_ON_WRITE:
+                self.denied_deletions.add(path)
+                return sqlite3.SQLITE_DENY
+            return sqlite3.SQLITE_OK
+
+        @functools.wraps(create)
+        def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
+            connection = create(database, *args, **kwargs)
+            path = Path(os.fsdecode(database).removeprefix("file:").partition("?")[0]).resolve()
+            if path in self.shared_databases and self._mode == Mode.COPY_ON_WRITE and not _is_in_tracker():
+                connection.set_authorizer(functools.partial(authorize, path))
+            return connection
+
+        vars(sqlite3)["connect"] = vars(sqlite3.dbapi2)["connect"] = connect
 
     def read_journal(self) -> Journal:
         """Return what the view's processes have seen and changed."""
@@ -147,14 +183,18 @@ class Overlay:
         if event != "sqlite3.connect" or self._mode != Mode.COPY_ON_WRITE:
             return
         self.has_connected = True
-        modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
-        if TRACKERS.isdisjoint(name.partition(".")[0] for name in modules):
+        if not _is_in_tracker():
             return
         database = Path(os.fsdecode(args[0])).resolve()
         is_real = Path(f"/proc/self/root{database}").is_file()  # the view leaves this path to the kernel
         if is_real and not self.upper.has_entry(database) and not self.read_journal().has(database, *CHANGES):
             for path in databases.list_files(database):
                 self.upper.share_file(path)
+
+
+def _is_in_tracker() -> bool:
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+    return not TRACKERS.isdisjoint(name.partition(".")[0] for name in modules)
 
 
 @functools.cache

@@ -85,7 +85,7 @@ class Leader:
         """The generation in which this rank last became the leader."""
 
     def enter(self, generation: Generation) -> bool:
-        """Lead a generation. Load the stored state unless this rank's is the latest. Return False if it is missing."""
+        """Lead a generation. Load the stored state unless this rank's is the latest. Return False on failure."""
         if self._join(generation):
             return True
         if (source := self._retry(partial(find_source, self._files.stored, generation))) is None:
@@ -98,6 +98,8 @@ class Leader:
         self._flush()
         summaries.close_summaries()
         self._retry(partial(self._outside.publish, has_run=self._rank_state.state.step > 0))
+        if self._outside.contested:
+            return False
         self._retry(partial(self._files.take_over, source, generation.plan.generation, generation.group.rank))
         self.generation = generation.plan.generation
         for note in self._outside.take_notes():
@@ -339,10 +341,13 @@ class ScriptHook(Hook):
         return generations.index(max(generations))
 
     def _elect_leader(self) -> None:
-        """Let a member take over. If it lacks the files, all members fail, and the job restarts from a checkpoint."""
+        """Let a member take over. If it cannot, all members fail, and the job restarts from a checkpoint."""
         self._leader_rank = self._find_leader()
         has_entered = self._run_on_leader(partial(self._leader.enter, self._generation), True)
         if not all(self._generation.all_gather(has_entered, bool)):
+            contested = self._generation.all_gather(self._script.workspace.outside.contested, list[str])
+            if names := contested[self._leader_rank]:
+                raise StorageError(Reason.of("elastic_outside_contested", names=abridge(names)))
             raise StorageError(Reason.of("elastic_files_missing", step=self._rank_state.state.step))
 
     def _prepare_attachment(self) -> Attach | None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import signal
 import sqlite3
 import sys
@@ -26,6 +27,21 @@ def prepare_records(path):
     writer.commit()
 
 
+def rename_outputs():
+    (OUT / "top-2.txt").rename(OUT / "top-12.txt")
+    (OUT / "top-12.txt").replace(OUT / "top-13.txt")
+    shutil.move(OUT / "old.txt", OUT / "archive")
+    (OUT / "last.txt").rename(OUT / "previous.txt")
+    (OUT / "last.txt").write_text("step 13")
+    (OUT / "short-lived.txt").rename(OUT / "trash.txt").unlink()
+    (OUT / "phase-2/notes.txt").read_text()
+    (OUT / "phase-2").rename(OUT / "phase-13")
+    for move in (os.rename, shutil.move):
+        (OUT / "staging").mkdir()
+        (OUT / "staging/state.txt").write_text("state")
+        move(OUT / "staging", OUT / f"{move.__name__}-13")
+
+
 class Reporting(train.Callback):
     def on_train_begin(self, context):
         (OUT / "steps.csv").write_text("step\n")
@@ -45,7 +61,12 @@ class Reporting(train.Callback):
             (OUT / "waiting").unlink()
             (OUT / "best-2.txt").touch()
             (OUT / "link-2").symlink_to("train.log")
+            (OUT / "archive").mkdir()
+            (OUT / "phase-2").mkdir()
+            for name in ("top-2.txt", "old.txt", "last.txt", "short-lived.txt", "phase-2/notes.txt"):
+                (OUT / name).write_text(name)
         if step == 13:  # it is repeated
+            rename_outputs()
             (OUT / "best-2.txt").unlink()
             (OUT / "link-2").unlink()
             (OUT / "link-13").symlink_to("train.log")

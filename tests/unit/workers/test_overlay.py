@@ -332,19 +332,45 @@ for name in ("opened", "contested"):
     run_outside(f"sqlite3.connect('{{name}}.db').executescript('insert into rows select char(120)')")
     (OUT / f"{{name}}.txt").write_text("other")
 print(*(path.name for path in list_conflicts(view)))
-publish_changes(view)
+from workers.overlay.databases import DatabaseConflict
+try:
+    publish_changes(view)
+except DatabaseConflict as conflict:
+    print(*(path.name for path in conflict.paths))
+publish_changes(view, (OUT / 'opened.txt').stat().st_ctime_ns)
 Handles(view)
 insert(opened, "later")
 """
-    assert run_code(tmp_path / "run", tmp_path, code) == ["contested.db contested.txt"]
+    assert run_code(tmp_path / "run", tmp_path, code) == ["contested.db contested.txt", "contested.db"]
     assert (tmp_path / "opened.txt").read_text() == "other"
-    for other, expected in zip(others, ("old start", "old x later"), strict=False):
+    for other, expected in zip(others, ("old start", "old x later", "old x"), strict=True):
         other.executescript("insert into rows values ('end')")
         path = other.execute("pragma database_list").fetchone()[2]
         command = f"import sqlite3; print(*sum(sqlite3.connect({path!r}).execute('select * from rows'), ()))"
         assert subprocess.check_output([sys.executable, "-Sc", command], text=True) == f"{expected} end\n"
     for other in others:
         other.close()
+
+
+def test_a_shared_database_gives_real_row_ids_and_loses_no_rows_to_the_startup_code(tmp_path):
+    create_database(tmp_path / "runs.db", "delete").close()
+    code = f"""{DATABASE}
+from contextlib import suppress
+view.share_database(OUT / "runs.db")
+view.enter()
+database = sqlite3.connect(OUT / "runs.db", isolation_level=None)
+sqlite3.connect(OUT / "runs.db").executescript("create temp table scratch(value); drop table scratch")
+print(database.execute("insert into rows values ('start')").lastrowid, len(view.denied_deletions))
+for statement in ("delete from rows where value = 'start'", "drop table if exists rows"):
+    with suppress(sqlite3.DatabaseError):
+        database.execute(statement)
+view.leave()
+database.execute("delete from rows where value = 'old'")
+print(*(path.name for path in view.denied_deletions))
+"""
+    assert run_code(tmp_path / "run", tmp_path, code) == ["2 0", "runs.db"]
+    with closing(sqlite3.connect(tmp_path / "runs.db")) as database:
+        assert read_rows(database) == "start"
 
 
 def test_a_tracker_uses_its_real_database_and_an_open_transaction_is_refused(tmp_path):

@@ -43,11 +43,13 @@ PATH_EVENTS = {
     "os.rmdir": ((0, 1),),
     "os.symlink": ((1, 2),),
     "os.link": ((1, 3),),
+    "shutil.move": (),
     "shutil.rmtree": ((0, None),),
     "sqlite3.connect": ((0, None),),
 }
 """The positions of each audit event's paths and their folder descriptors."""
 REMOVALS = "os.remove", "os.rmdir", "shutil.rmtree"
+RENAMES = "os.rename", "shutil.move"
 LINKS = "os.symlink", "os.link"
 ENTRY_EVENTS = (*REMOVALS, *LINKS, "os.rename")
 """They change a symbolic link instead of its target."""
@@ -79,11 +81,15 @@ class OutsideFiles:
         """Those that it has created since `record_state`."""
         self.written: set[Path] = set()
         """The real files that it has opened for writing."""
+        self.contested: list[str] = []
+        """The databases whose private copies cannot be published. The ranks must restart, to use the real ones."""
         self._observer = os.getpid(), threading.local()
 
-    def enter(self) -> None:
+    def enter(self, *, shares_databases: bool = False) -> None:
         """Show the files as the job's first start saw them, and keep all changes private."""
         self.view.leave()
+        for path in self._first_run.list_shared_databases() if shares_databases else ():
+            self.view.share_database(path)
         if lost := self._first_run.show(self.view.upper):
             self._notes.append(Reason.of("elastic_outside_changed", names=abridge(list(map(str, lost)))))
         self.view.enter()
@@ -91,7 +97,7 @@ class OutsideFiles:
     @contextmanager
     def isolating(self, *, is_permanent: bool = False) -> Iterator[None]:
         """Enter the view for the script's code. Afterwards, the dataset may fill a real cache, as under msrun."""
-        self.enter()
+        self.enter(shares_databases=not is_permanent)
         try:
             yield
         except ProgramError as error:
@@ -107,7 +113,9 @@ class OutsideFiles:
         self._check_programs()
 
     def _check_programs(self) -> None:
-        """Warn of each program that has run outside the view. Raise ProgramError if one would lose data."""
+        """Warn of each program that has run outside the view. Raise ProgramError if the start would lose data."""
+        if names := sorted(map(str, self.view.denied_deletions)):
+            raise ProgramError(Reason.of("elastic_outside_database", names=abridge(names))) from None
         journal = self.view.read_journal()
         if blocked := journal.list_paths(Event.BLOCKED):
             raise ProgramError(Reason.of("elastic_static_program", program=str(blocked[0]))) from None
@@ -133,12 +141,17 @@ class OutsideFiles:
         return self._handles.replaced if self._handles else set()
 
     def publish(self, *, has_run: bool) -> None:
-        """Continue in the real files. `has_run`: whether the job has stored files. Idempotent."""
+        """Continue in the real files, or set `contested`. `has_run`: whether the job has stored files. Idempotent."""
         self.view.leave()
         self._logs.load()
         self._changes.load()
         if self._since is None:
-            self._publish_changes(has_run=has_run)
+            try:
+                self._publish_changes(has_run=has_run)
+            except databases.DatabaseConflict as conflict:
+                self._first_run.share_databases(conflict.paths)
+                self.contested = list(map(str, conflict.paths))
+                return
         self._first_run.record_publication(self._since or 0)
         self._add_open_logs()
 
@@ -146,8 +159,7 @@ class OutsideFiles:
         journal = self.view.read_journal()
         if self._first_run.is_inherited and (kept := self._list_kept(journal)):
             self._notes.append(Reason.of("elastic_outside_kept", names=abridge(kept)))
-        if not self._first_run.is_recorded:
-            self._check_conflicts()
+        self._check_conflicts()
         self._first_run.record(journal, [self._code])
         for path in databases.list_databases(journal):  # no audit event precedes SQLite's writes
             if path.stat().st_size <= MAX_KEPT_DATABASE_BYTES:
@@ -168,13 +180,18 @@ class OutsideFiles:
         self._since = 0 if has_run else self._since
         self._owned = set(journal.list_paths(Event.CREATED, Event.TRUNCATED))
         self.written.update(journal.list_paths(*WRITES))
+        if shared := sorted(self.view.shared_databases):
+            self.written.update(path for each in shared for path in databases.list_files(each))
+            self._notes.append(Reason.of("elastic_outside_shared", names=abridge(list(map(str, shared)))))
         sys.addaudithook(self._observe_event)
 
     def _check_conflicts(self) -> None:
-        """Warn if the start's changes overwrite another process's. Raise ProgramError if those are transactions."""
-        conflicts = list_conflicts(self.view)
-        if names := [str(path) for path in conflicts if databases.is_database(path)]:
-            raise ProgramError(Reason.of("elastic_outside_database", names=abridge(names)))
+        """Warn if the start's changes overwrite another process's. Raise DatabaseConflict for transactions."""
+        if copied := list(filter(self.view.upper.has_entry, self._first_run.list_shared_databases())):
+            raise databases.DatabaseConflict(copied)  # this rank started before they were shared
+        conflicts = [] if self._first_run.is_recorded else list_conflicts(self.view)
+        if paths := list(filter(databases.is_database, conflicts)):
+            raise databases.DatabaseConflict(paths)
         if conflicts:
             self._notes.append(Reason.of("elastic_outside_overwritten", names=abridge(list(map(str, conflicts)))))
 
@@ -234,6 +251,9 @@ class OutsideFiles:
             return
         local.is_busy = True
         try:
+            if event in RENAMES:
+                with suppress(OSError, TypeError, ValueError):
+                    self._prepare_rename(event, args)
             for name, folder in PATH_EVENTS[event]:
                 with suppress(OSError, TypeError, ValueError):  # the script's own call reports a bad argument
                     path = _resolve(args[name], -1 if folder is None else args[folder], event not in ENTRY_EVENTS)
@@ -242,8 +262,19 @@ class OutsideFiles:
         finally:
             local.is_busy = False
 
+    def _is_outside(self, path: Path) -> bool:
+        return not any(map(path.is_relative_to, (*self.view.shared, Path("/proc"), Path("/sys"))))
+
+    def _prepare_rename(self, event: str, args: tuple[Any, ...]) -> None:
+        folders = args[2:] or (-1, -1)
+        source, target = (_resolve(name, folder, False) for name, folder in zip(args, folders, strict=False))
+        if event == "shutil.move" and target.is_dir() and not self._changes.has_renamed(source, target):
+            target = target.resolve() / source.name
+        if self._is_outside(target) and threading.current_thread().name == THREAD_NAME:
+            self._changes.prepare_rename(source, target)
+
     def _prepare_change(self, event: str, path: Path, flags: int) -> None:
-        if any(map(path.is_relative_to, (*self.view.shared, Path("/proc"), Path("/sys")))) or path.is_char_device():
+        if not self._is_outside(path) or path.is_char_device():
             return
         if threading.current_thread().name == THREAD_NAME:  # a dataset's threads may fill a large cache
             self._changes.add(path)

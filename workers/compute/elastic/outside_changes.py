@@ -1,12 +1,13 @@
 """The paths outside an elastic script's workspace that its callbacks have changed after their stored state.
 
 Their earlier contents are not stored, so a new leader can only name them. It also lets the callbacks that it runs again
-remove a file, or create a folder, link or exclusive file, a second time.
+remove or rename a file, or create a folder, link or exclusive file, a second time.
 """
 
 import functools
 import json
 import os
+import shutil
 import stat
 from collections.abc import Iterable
 from contextlib import suppress
@@ -43,6 +44,12 @@ class OutsideChanges:
         """The stored stamps of what an earlier leader has removed, or created as a folder, after the stored state."""
         self._created: Stamps = {}
         """The files and links that an earlier leader has created after the stored state."""
+        self._renames_key = f"{self._folder}/renames-{job}"
+        self._renames: list[list[str]] = []
+        """The source and target of this job's latest renames, the oldest first."""
+        self._renamed: dict[str, str] = {}
+        """The source of each target of an earlier leader's rename that has changed after the stored state."""
+        self._stored: Stamps = {}
 
     def load(self) -> None:
         """Read what earlier leaders have registered."""
@@ -50,6 +57,7 @@ class OutsideChanges:
         lists = {key: _decode_stamps(self._storage.read(key)) for key in keys}
         self._own = lists.pop(self._key, {})
         self.inherited = {name: stamp for each in lists.values() for name, stamp in each.items()}
+        self._renames = json.loads(self._storage.read(self._renames_key) or "[]")
 
     def add(self, path: Path) -> None:
         """Register a path before it changes."""
@@ -78,14 +86,54 @@ class OutsideChanges:
 
     def compare(self, folder: Path) -> list[str]:
         """Return the files that differ from the stamps in a folder, and prepare for the callbacks to run again."""
-        stored = self._own | self.inherited | _read_stored(folder)
+        stored = self._stored = self._own | self.inherited | _read_stored(folder)
+        self._undo_renames()
         found = {name: now for name, stamp in stored.items() if (now := _read_stamp(name)) != stamp}
         self._early = {name: stored[name] for name, now in found.items() if now in (None, FOLDER)}
         self._created = {name: now for name, now in found.items() if stored[name] is None and now != FOLDER}
+        self._renamed = {target: source for source, target in self._renames if found.get(target)}
         if None in self._early.values():
             self._allow_existing_folders()
         files = (name for name, now in found.items() if FOLDER not in (now, stored[name]))
         return sorted(name for name in files if found[name] or not NUMBERED_CHECKPOINT.search(name))  # as rotated
+
+    def _undo_renames(self) -> None:
+        """Move back each entry that existed in the stored state and that an earlier leader has renamed since."""
+        for index, (name, _) in enumerate(self._renames):
+            if not self._stored.get(name) or os.path.lexists(name):
+                continue
+            places = {name}
+            for source, target in self._renames[index:]:
+                if source not in places:
+                    continue
+                places.add(target)
+                if _read_stamp(target) not in (None, self._stored.get(target)):
+                    with suppress(OSError):  # its folder may be missing too
+                        shutil.move(target, name)
+                    break
+
+    def has_renamed(self, source: Path, target: Path) -> bool:
+        """Return whether an earlier leader has renamed an entry with the source's name to the target."""
+        return Path(self._renamed.get(str(target), "")).name == source.name
+
+    def prepare_rename(self, source: Path, target: Path) -> None:
+        """Register a rename, and let it succeed if an earlier leader has already made it."""
+        pair = [str(source), str(target)]
+        if pair in self._renames:
+            self.prepare_removal(source)
+        else:
+            renames = [*self._renames, pair][-MAX_PATHS:]
+            self._storage.replace(self._renames_key, [json.dumps(renames).encode()])
+            self._renames = renames
+        stamp = self._stored.pop(str(source), None)
+        if not (self._renamed.pop(str(target), None) and os.path.lexists(source) and os.path.lexists(target)):
+            return
+        if _read_stamp(str(target)) != FOLDER:
+            # With the source's stored stamp, the target is the right version, and the source is from a later step.
+            target.replace(source) if read_stamp(target) == stamp else target.unlink()
+        elif stamp is None and source.is_dir():  # the callbacks have written the folder again
+            self._early.pop(str(target), None)
+            shutil.rmtree(target)
 
     def prepare_removal(self, path: Path) -> None:
         """Give the callbacks an empty entry to remove, if an earlier leader has removed theirs."""
