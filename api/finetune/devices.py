@@ -101,7 +101,10 @@ def _complete_named(request: RecipeRequest, spec: Json, supply: Supply) -> Choic
 
 
 def _choose_npu_precision(spec: Json, supply: Supply) -> Choice:
-    """Prefer bf16. If only some of the NPUs have it, restrict the job to those."""
+    """Prefer bf16. If only some of the NPUs have it, restrict the job to those.
+
+    A worker group that has neither run nor declared its type is assumed to have bf16.
+    """
     fields = _get_fields(spec)
     is_named = "compute" in fields.precision.model_fields_set
     if is_named and fields.precision.compute != "bf16":

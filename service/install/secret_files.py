@@ -11,6 +11,7 @@ from service.errors import Unsupported
 from service.settings import ROLES, read_credential
 
 RAY_TOKEN = "ray.token"
+"""Ray reads this file itself, so it must have no byte-order mark."""
 JOIN_TOKEN = "join.token"
 KEY = "secrets.key"
 OIDC_SECRET = "oidc.secret"

@@ -2,6 +2,7 @@
 
 PostgreSQL's timeouts miss a client that stops within a message, a COPY or a result, if its TCP connection stays open,
 as for a suspended process or behind a pooler. Every controller, leader or standby, therefore watches for them.
+A vanished process thus keeps its locks for less than 15 s, unless it was running a long statement of a migration.
 """
 
 import time

@@ -20,6 +20,7 @@ DIGEST_CHARACTERS = 8
 def clean_text(text: Any, length: int | None = None) -> Any:
     """Return a text without invalid characters, and with at most `length` characters. Other values are unchanged.
 
+    NUL and lone surrogates become U+FFFD, on SQLite too. PostgreSQL alone has a `length`, that of the column.
     A shortened text ends with a digest of the whole, so that different keys stay different.
     """
     if not isinstance(text, str):

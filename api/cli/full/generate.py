@@ -35,6 +35,7 @@ TopK = Annotated[int | None, typer.Option(min=1, help="sample from this number o
 TopP = Annotated[float | None, typer.Option(help="sample from the most likely tokens with this total probability")]
 Seed = Annotated[int | None, typer.Option(min=0, help="random seed for sampling (default: 0)")]
 Threads = Annotated[int, typer.Option(min=1, max=4, help="CPU threads")]
+"""Further threads are faster only on idle cores."""
 
 
 @command

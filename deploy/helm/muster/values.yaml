@@ -26,6 +26,7 @@ storage:
   caConfigMap: ""  # an existing ConfigMap with the endpoint's CA certificate in ca.crt
 
 # An existing Secret with Muster's tokens and encryption key. If empty, the chart generates RELEASE-tokens.
+# The API gets all of its keys, the head and the controllers get ray.token and secrets.key, and workers only ray.token.
 # Set it when a tool renders the chart without cluster access, because each rendering would generate new values.
 tokensSecret: ""
 

@@ -18,7 +18,8 @@ from service.control.state.workers import Provider, WorkerCounts, WorkerRequest
 from workers.common.messages.reason import Reason
 
 UnneededSince = Mapping[tuple[str, frozenset[str]], datetime]
-"""When each worker became unneeded. The key includes its jobs, so that a new job restarts the timeout."""
+"""When each worker became unneeded. The key includes its jobs, so that a new job restarts the timeout.
+A controller failover restarts all timeouts."""
 
 
 def track_unneeded(plan: ProvisioningPlan, before: UnneededSince, now: datetime) -> UnneededSince:

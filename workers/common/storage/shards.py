@@ -29,7 +29,8 @@ MIN_FROZEN_BYTES = 64 << 10
 REVERIFY_SECONDS = 600.0
 """The interval at which a frozen weight's file is read back. Every save checks its size."""
 REMOTE_REVERIFY_SECONDS = 6 * 3600.0
-"""The interval on an object store, where a check downloads the whole base model and delays the checkpoint."""
+"""The interval on an object store, where a check downloads the whole base model and delays the checkpoint.
+A restarted rank checks the file too."""
 
 
 def write_file(

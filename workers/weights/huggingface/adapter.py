@@ -231,7 +231,10 @@ class _Reader:
 
 
 def _assign_ranks(ups: Array) -> Array:
-    """Return a mask of the ranks that each projection of a stack uses. This undoes a block-diagonal B."""
+    """Return a mask of the ranks that each projection of a stack uses. This undoes a block-diagonal B.
+
+    Projections that share a factor each train their own copy of it, so their export has twice the rank.
+    """
     used: Array = ups.any(axis=(1, 3))
     is_block_diagonal = (used.sum(0) == 1).all() and len({*used.sum(1)} - {0}) == 1
     return used if is_block_diagonal else np.ones_like(used)

@@ -51,7 +51,7 @@ class Extension:
     ranks: dict[str, int] = field(default_factory=dict)
     """The LoRA rank of each module M, whose factors are the tensors M.lora_A.weight and M.lora_B.weight."""
     alphas: dict[str, float] = field(default_factory=dict)
-    """Each module's scale times its rank."""
+    """Each module's scale times its rank. An export therefore expresses rsLoRA as an equivalent `lora_alpha`."""
     dropout: float = 0.0
     saved_modules: tuple[str, ...] = ()
     """The modules whose whole weights differ from the base's, or will."""
