@@ -369,7 +369,7 @@ def run_local(
     return LocalResult(results[0], records, tuple(rank.report for rank in run.ranks), generation)
 
 
-class Progress:
+class ProgressPrinter:
     """Prints progress to stderr about once per second, and each note about the program once."""
 
     def __init__(self) -> None:
@@ -443,7 +443,7 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
     if scratch is not None:
         _archive_previous_run(scratch)
     with tempfile.TemporaryDirectory(prefix="muster-local-") as temporary:
-        ended = run_local(fields, folder, ranks, scratch or Path(temporary), Progress().show, _print_line)
+        ended = run_local(fields, folder, ranks, scratch or Path(temporary), ProgressPrinter().show, _print_line)
     if scratch is not None:
         _export_weights(scratch, fields)
     body: dict[str, Any] = msgspec.to_builtins(ended.result)
@@ -462,7 +462,7 @@ class _Checked(Exception):
 def check(path: Path, changes: Sequence[str] = ()) -> Verdict:
     """Train one replica of a job until it has been compared with plain MindSpore. Raises LocalFailed."""
     fields = read_spec(path, changes)
-    progress = Progress()
+    progress = ProgressPrinter()
     validate(fields, lambda text: print(f"warning: {text}", file=sys.stderr))
     fields["conformance"] = "on"
     with tempfile.TemporaryDirectory(prefix="muster-check-") as temporary:

@@ -28,14 +28,27 @@ from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common import entry_points
 from workers.common.messages.reason import Reason
-from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated, npu_lacks_bf16
+from workers.common.wire.devices import (
+    SIMULATION_VARIABLE,
+    TRANSFER_MODE_VARIABLES,
+    VISIBLE_VARIABLES,
+    DeviceKind,
+    is_simulated,
+    npu_lacks_bf16,
+)
 from workers.common.wire.findings import parse_findings, split_exit_codes
 from workers.common.wire.hccl import HcclStatus, explain_unsupported_chip
 
 CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
 TOOL_TIMEOUT_SECONDS = 3600.0
 """Timeout of building a Python environment, and of compiling all operators."""
-REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
+REPORTED_VARIABLES = (
+    *VISIBLE_VARIABLES.values(),
+    "ASCEND_HOME_PATH",
+    "CUDA_HOME",
+    *TRANSFER_MODE_VARIABLES,
+    SIMULATION_VARIABLE,
+)
 EMULATED_DRIVER = "emulator"
 """A word in the driver version of tests/cann."""
 LOG_LINES = 60

@@ -12,7 +12,7 @@ from api.finetune.pack_memory import describe_packs
 from api.finetune.report import Report
 from service.planning.accumulation import STATE_SHARE
 from service.planning.devices import devices
-from service.planning.spread import count_cache_bytes, count_startup_bytes
+from service.planning.parallel_config import count_cache_bytes, count_startup_bytes
 from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields

@@ -5,7 +5,17 @@ The factors cover what the recipe saves on the emulator beyond that model; see d
 
 from dataclasses import replace
 
-from service.planning.spread import ADAM, GRADIENT, MASTER_WEIGHT, WEIGHT, Cut, Runtime, Spread, activation_bytes, needs
+from service.planning.parallel_config import (
+    ADAM,
+    GRADIENT,
+    MASTER_WEIGHT,
+    WEIGHT,
+    ParallelConfig,
+    Runtime,
+    StageAssignment,
+    activation_bytes,
+    needs,
+)
 from service.planning.transformer import Transformer
 from workers.common.spec.model import JobFields
 from workers.recipes.finetune.components import LOSS_CHUNK_SIZE
@@ -31,17 +41,19 @@ def describe_packs(spec: JobFields, params: Params, model: Transformer) -> dict[
     """Return the wanted pack length, a rank's peak bytes without the layers' activations, and their bytes per token."""
     layout = spec.layout
     copies = max(1, spec.computing(spec.first_ranks) // layout.model_parallel)
-    spread = Spread(layout.tensor, layout.stages, copies, 1, layout.stages, weights=layout.weights)
+    parallel = ParallelConfig(layout.tensor, layout.stages, copies, 1, layout.stages, weights=layout.weights)
     has_default_adapters = bool(params.lora) and not params.lora_targets
     rank = params.lora if has_default_adapters else OTHER_TARGETS_FACTOR * params.lora
     model = replace(model, flash=True, length=LOSS_CHUNK_SIZE, lora=rank or UNKNOWN_RANK * bool(params.adapter))
     buffers = max(1, spec.micro_batch_count // copies).bit_length() + (copies > layout.weights)
-    fixed = needs(model, spread, Cut.even(model, layout.stages, "full"), Runtime(is_npu=True, buffers=buffers))
+    fixed = needs(
+        model, parallel, StageAssignment.even(model, layout.stages, "full"), Runtime(is_npu=True, buffers=buffers)
+    )
     sharded = fixed.optimizer * (1 - MASTER_WEIGHT / ADAM) * (1 - 1 / layout.optimizer)
     trains_tables = params.lora_head or params.add_tokens
     tables = 2 * model.table * (ADAM + GRADIENT * buffers) / (layout.tensor * layout.weights) if trains_tables else 0
     base = fixed.total - sharded + tables if params.uses_lora else FULL_STATE_FACTOR * (fixed.total - sharded)
-    layer = _count_layer_bytes(params, model, spread, has_default_adapters)
+    layer = _count_layer_bytes(params, model, parallel, has_default_adapters)
     saved = MASTER_WEIGHT * model.hidden if spec.recompute == "all" else layer
     width = 2 if spec.precision.compute == "fp32" else 1
     return {
@@ -52,9 +64,11 @@ def describe_packs(spec: JobFields, params: Params, model: Transformer) -> dict[
     }
 
 
-def _count_layer_bytes(params: Params, model: Transformer, spread: Spread, has_default_adapters: bool) -> float:
+def _count_layer_bytes(
+    params: Params, model: Transformer, parallel: ParallelConfig, has_default_adapters: bool
+) -> float:
     """Return the bytes that a layer saves for each token."""
-    size = activation_bytes(replace(model, length=1), spread, "none")
+    size = activation_bytes(replace(model, length=1), parallel, "none")
     if has_default_adapters:  # frozen experts do not save their inputs
         size -= WEIGHT * model.sparse_share * model.experts.top_k * (model.hidden + model.experts.width)
     else:

@@ -18,9 +18,9 @@ from service.planning.accelerators import ClusterSpec
 from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.host_path import HcclPath
-from service.planning.plan import REACHED, estimate_after_loss, plan_accumulation, plan_spreads
+from service.planning.parallel_config import ParallelConfig
+from service.planning.plan import REACHED, estimate_after_loss, plan_accumulation, plan_configs
 from service.planning.search import dynamic
-from service.planning.spread import Spread
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from workers.common.wire.hccl import MESH_DEVICES
@@ -38,12 +38,12 @@ RUNS = 3
 MODEL = QWEN3.change(num_hidden_layers=4, vocab_size=32000)
 LENGTH = 2048
 JOBS = {
-    "2 replicas": (Spread(1, 1, 2, 1, 8), 0),
-    "3 of 4 replicas": (Spread(1, 1, 4, 1, 8), 1),
-    "2 of 3 replicas, with accumulation groups": (Spread(1, 1, 3, 1, 32), 1),
-    "2 weight shards": (Spread(1, 1, 2, 1, 4, weights=2), 0),
-    "2 pipeline stages": (Spread(1, 2, 1, 1, 8), 0),
-    "2 tensor-parallel ranks": (Spread(2, 1, 1, 1, 4, sequence=True), 0),
+    "2 replicas": (ParallelConfig(1, 1, 2, 1, 8), 0),
+    "3 of 4 replicas": (ParallelConfig(1, 1, 4, 1, 8), 1),
+    "2 of 3 replicas, with accumulation groups": (ParallelConfig(1, 1, 3, 1, 32), 1),
+    "2 weight shards": (ParallelConfig(1, 1, 2, 1, 4, weights=2), 0),
+    "2 pipeline stages": (ParallelConfig(1, 2, 1, 1, 8), 0),
+    "2 tensor-parallel ranks": (ParallelConfig(2, 1, 1, 1, 4, sequence=True), 0),
 }
 """The plan of each job, and how many of its replicas are missing."""
 FLOAT32 = np.dtype(np.float32)
@@ -109,14 +109,14 @@ def list_times() -> Iterator[tuple[int, str, str]]:
             worker.close()
 
 
-def measure_peak(spread: Spread, lost: int) -> tuple[float, str, str]:
+def measure_peak(parallel: ParallelConfig, lost: int) -> tuple[float, str, str]:
     """Return the GB that a job takes on the emulator, and those that the planner and admission estimate."""
     model = replace(parse_config(COMMON | MODEL.config, length=LENGTH).model, flash=True)
     cluster = ClusterSpec(devices()["910B"], HcclPath().network, REACHED, HcclPath())
-    [plan] = plan_spreads(model, cluster, [spread], dynamic, ("none",))
+    [plan] = plan_configs(model, cluster, [parallel], dynamic, ("none",))
     planned = (estimate_after_loss(model, plan, cluster) or 0) if lost else plan.needs.total
-    accumulation = plan_accumulation(model, spread, cluster)
-    layout = {"tensor": spread.tensor, "stages": spread.stages, "weights": spread.weights}
+    accumulation = plan_accumulation(model, parallel, cluster)
+    layout = {"tensor": parallel.tensor, "stages": parallel.stages, "weights": parallel.weights}
     ranks = (accumulation.model_copies - lost) * math.prod(layout.values())
     spec: Json = {"shards": accumulation.micro_batch_count, "accumulation_group_size": accumulation.group_size}
     run = train(MODEL, LENGTH, ranks, **spec, shard_batch=1, layout=layout, params={"lora": 0})

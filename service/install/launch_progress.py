@@ -16,7 +16,7 @@ RERUN_GAIN = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class LaunchProgress:
     """How far a job had come when an allocation last began or ended."""
 
     job: str = ""
@@ -31,20 +31,22 @@ class Progress:
     """See `JobState.last_run`."""
 
 
-def load_progress(home: Path) -> Progress:
+def load_progress(home: Path) -> LaunchProgress:
     """Return the stored record, or an empty one if it is missing or damaged."""
     try:
-        return Progress(**json.loads((home / FILE).read_text()))
+        return LaunchProgress(**json.loads((home / FILE).read_text()))
     except (FileNotFoundError, ValueError, TypeError):
-        return Progress()
+        return LaunchProgress()
 
 
-def save_progress(home: Path, progress: Progress) -> None:
+def save_progress(home: Path, progress: LaunchProgress) -> None:
     """Store the record."""
     write_private(home / FILE, json.dumps(asdict(progress), indent=2))
 
 
-def update_progress(before: Progress, job: str, now: Continuation, last_run: int, *, is_opaque: bool) -> Progress:
+def update_progress(
+    before: LaunchProgress, job: str, now: Continuation, last_run: int, *, is_opaque: bool
+) -> LaunchProgress:
     """Return the record for a job's current continuation.
 
     `is_opaque` means that the job has `resume: script`, and that Muster has seen none of its steps.
@@ -56,10 +58,10 @@ def update_progress(before: Progress, job: str, now: Continuation, last_run: int
     else:
         is_reset = last_run > before.last_run if is_opaque else _has_advanced(before, now)
     idle = 0 if is_reset else before.idle_allocations
-    return Progress(job, now.step or 0, now.reached_step, idle, before.is_released, last_run)
+    return LaunchProgress(job, now.step or 0, now.reached_step, idle, before.is_released, last_run)
 
 
-def _has_advanced(before: Progress, now: Continuation) -> bool:
+def _has_advanced(before: LaunchProgress, now: Continuation) -> bool:
     if now.source is Source.OUTPUT:
         return now.reached_step > before.reached_step
     if now.is_rerun:

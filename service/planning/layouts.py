@@ -71,7 +71,7 @@ class Choice:
 
 
 @dataclass(frozen=True, slots=True)
-class CostedCut:
+class CostedLayout:
     """A partition of the model into virtual stages, with its costs."""
 
     cost: Cost
@@ -106,24 +106,26 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     candidates: list[Choice] = []
     slow = [max(speeds) / speed for speed in speeds] or [1.0] * ranks
     if survey.blocks:
-        cuts = _cut_blocks(survey, slow, nodes, limit)
+        costed_layouts = _cost_block_layouts(survey, slow, nodes, limit)
     else:
-        cuts = _cuts(survey, ranks, slow, build_topology(survey, ranks, nodes))
-    for cut in cuts:
-        copies = len(cut.slow)
+        costed_layouts = _cost_layouts(survey, ranks, slow, build_topology(survey, ranks, nodes))
+    for costed in costed_layouts:
+        copies = len(costed.slow)
         computing: dict[StageRanges, float] = {}
-        for optimizer in _list_divisors(copies // cut.weights):
-            if survey.sharding_obstacle and cut.tensor * cut.weights * cut.stages * optimizer > 1:
+        for optimizer in _list_divisors(copies // costed.weights):
+            if survey.sharding_obstacle and costed.tensor * costed.weights * costed.stages * optimizer > 1:
                 continue
-            fitted, rank_needs = _estimate_memory(cut, survey, optimizer, nodes)
+            fitted, rank_needs = _estimate_memory(costed, survey, optimizer, nodes)
             if fitted.borders not in computing:
                 computing[fitted.borders] = _computing_seconds(fitted, survey)
             seconds = computing[fitted.borders] + _update_seconds(fitted, survey, optimizer)
             peaks = [needs.total for needs in rank_needs]
             needs = rank_needs[peaks.index(max(peaks))]
-            choice = Choice(cut.tensor, cut.stages, cut.schedule, optimizer, copies, seconds, max(peaks), needs, peaks)
+            choice = Choice(
+                costed.tensor, costed.stages, costed.schedule, optimizer, copies, seconds, max(peaks), needs, peaks
+            )
             candidates.append(
-                replace(choice, weights=cut.weights, transport="hccl" if cut.topology.is_direct else "host")
+                replace(choice, weights=costed.weights, transport="hccl" if costed.topology.is_direct else "host")
             )
     return sorted(candidates, key=lambda choice: choice.order)
 
@@ -138,7 +140,7 @@ def serialize_layouts(candidates: Iterable[Choice], limit: int) -> list[dict[str
     return sorted(serialized, key=lambda choice: not choice["fits"])
 
 
-def _cuts(survey: Survey, ranks: int, slow: Sequence[float], topology: Topology) -> Iterator[CostedCut]:
+def _cost_layouts(survey: Survey, ranks: int, slow: Sequence[float], topology: Topology) -> Iterator[CostedLayout]:
     """Yield a partition for each valid tensor-parallel degree, pipeline-parallel degree and schedule."""
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = _interpolate_cost(survey, tensor)
@@ -154,10 +156,10 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], topology: Topology)
             for schedule in _list_schedules(stages):
                 borders = partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
                 if borders is not None:
-                    yield CostedCut(cost, tensor, schedule, borders, replicas, topology)
+                    yield CostedLayout(cost, tensor, schedule, borders, replicas, topology)
 
 
-def _cut_blocks(survey: Survey, slow: Sequence[float], nodes: int, limit: int) -> Iterator[CostedCut]:
+def _cost_block_layouts(survey: Survey, slow: Sequence[float], nodes: int, limit: int) -> Iterator[CostedLayout]:
     """Like `_cuts`, for blocks and eager mode."""
     profile = BlockProfile.from_json(survey.blocks)
     ranks = len(slow)
@@ -179,7 +181,7 @@ def _cut_blocks(survey: Survey, slow: Sequence[float], nodes: int, limit: int) -
                 with suppress(ProgramError):  # the network cannot have this many stages
                     borders = choose_stages(profile.trace, Mesh(Layout(tensor, stages, schedule)))
                     for weights in degrees:
-                        yield CostedCut(cost, tensor, schedule, borders, replicas, topology, profile, weights)
+                        yield CostedLayout(cost, tensor, schedule, borders, replicas, topology, profile, weights)
 
 
 def _list_schedules(stages: int) -> tuple[Schedule, ...]:
@@ -187,59 +189,63 @@ def _list_schedules(stages: int) -> tuple[Schedule, ...]:
     return SCHEDULES if stages > 1 else SCHEDULES[:1]
 
 
-def _estimate_memory(cut: CostedCut, survey: Survey, optimizer: int, nodes: int) -> tuple[CostedCut, list[Needs]]:
+def _estimate_memory(
+    costed: CostedLayout, survey: Survey, optimizer: int, nodes: int
+) -> tuple[CostedLayout, list[Needs]]:
     """Return the partition with the boundaries that the ranks would choose, and the memory of each rank."""
-    if cut.profile is None:
-        stages = [_needs(cut, stage, optimizer, survey) for stage in range(cut.stages)]
-        return cut, [needs for needs in stages for _ in range(cut.tensor)] * len(cut.slow)
-    speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*cut.slow, strict=True) for _ in range(cut.tensor))
+    if costed.profile is None:
+        stages = [_needs(costed, stage, optimizer, survey) for stage in range(costed.stages)]
+        return costed, [needs for needs in stages for _ in range(costed.tensor)] * len(costed.slow)
+    speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*costed.slow, strict=True) for _ in range(costed.tensor))
     layout = Layout(
-        cut.tensor, cut.stages, cut.schedule, optimizer, speeds if len(set(speeds)) > 1 else (), cut.weights
+        costed.tensor, costed.stages, costed.schedule, optimizer, speeds if len(set(speeds)) > 1 else (), costed.weights
     )
-    borders = fit_stages(cut.profile, layout)
-    ranks = estimate_ranks(cut.profile, layout, borders, len(cut.topology.nodes), is_one_node=nodes == 1)
+    borders = fit_stages(costed.profile, layout)
+    ranks = estimate_ranks(costed.profile, layout, borders, len(costed.topology.nodes), is_one_node=nodes == 1)
     parts = [((rank.weights, rank.gradients, rank.optimizer, rank.activations), rank.peak) for rank in ranks]
-    return replace(cut, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
+    return replace(costed, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
 
 
-def _computing_seconds(cut: CostedCut, survey: Survey) -> float:
+def _computing_seconds(costed: CostedLayout, survey: Survey) -> float:
     """Return the forward and backward time for all micro-batches."""
-    runs = _estimate_stage_costs(cut, survey)
+    runs = _estimate_stage_costs(costed, survey)
     by_slowness: dict[Slow, Counter[int]] = {}
-    for slow, micro_batch_count in zip(cut.slow, _assign_micro_batches(cut, runs, survey.shards), strict=True):
+    for slow, micro_batch_count in zip(costed.slow, _assign_micro_batches(costed, runs, survey.shards), strict=True):
         by_slowness.setdefault(slow, Counter())[micro_batch_count] += 1
     times = []
     for slow, copies in by_slowness.items():
         slowed_runs = [
             replace(run, forward=run.forward * slowdown, backward=run.backward * slowdown)
-            for run, slowdown in zip(runs, slow * count_virtual_stages(cut.schedule), strict=True)
+            for run, slowdown in zip(runs, slow * count_virtual_stages(costed.schedule), strict=True)
         ]
-        times.append(pipeline_seconds(cut.schedule, slowed_runs, copies, _slowed(cut, survey, copies.total())))
+        times.append(pipeline_seconds(costed.schedule, slowed_runs, copies, _slowed(costed, survey, copies.total())))
     return max(times)
 
 
-def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
+def _estimate_stage_costs(costed: CostedLayout, survey: Survey) -> list[StageCost]:
     """Return each virtual stage's cost per micro-batch on the profiled machine."""
-    cost = cut.cost
-    cells = cut.cost.cells
+    cost = costed.cost
+    cells = costed.cost.cells
     forward = sum(cell.forward for cell in cells)
     given = max(cell.gives for cell in cells)
-    all_reduce_seconds = cost.sums * cut.topology.estimate_tp_all_reduce(cut.tensor, given) if cut.tensor > 1 else 0.0
-    shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in cut.borders]
-    pause = survey.pause / cut.tensor / len(shares)
+    all_reduce_seconds = (
+        cost.sums * costed.topology.estimate_tp_all_reduce(costed.tensor, given) if costed.tensor > 1 else 0.0
+    )
+    shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in costed.borders]
+    pause = survey.pause / costed.tensor / len(shares)
     backward = cost.micro_batch - cost.loss + all_reduce_seconds
     sent = given / 2 if survey.has_half_activations else given
-    hops = cut.topology.estimate_stage_transfers(cut.tensor * cut.weights, cut.stages, sent)
-    hops *= count_virtual_stages(cut.schedule)
+    hops = costed.topology.estimate_stage_transfers(costed.tensor * costed.weights, costed.stages, sent)
+    hops *= count_virtual_stages(costed.schedule)
     runs = [
         StageCost((forward + all_reduce_seconds / 3) * share, backward * share, pause, hop)
         for share, hop in zip(shares, hops, strict=True)
     ]
-    if cut.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
-        backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in cut.borders]
+    if costed.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
+        backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in costed.borders]
         backwards[-1] += runs[-1].forward
-        if cut.weights > 1:
-            gathers = (_exposed_gather_seconds(cut, cut.profile.trace, *border) for border in cut.borders)
+        if costed.weights > 1:
+            gathers = (_exposed_gather_seconds(costed, costed.profile.trace, *border) for border in costed.borders)
             backwards = [seconds + gather for seconds, gather in zip(backwards, gathers, strict=True)]
         pairs = zip(runs, backwards, shares, strict=True)
         return [replace(run, backward=seconds + all_reduce_seconds * share * 2 / 3) for run, seconds, share in pairs]
@@ -247,55 +253,57 @@ def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
     return runs
 
 
-def _exposed_gather_seconds(cut: CostedCut, trace: Trace, begin: int, end: int) -> float:
+def _exposed_gather_seconds(costed: CostedLayout, trace: Trace, begin: int, end: int) -> float:
     """Return the time per micro-batch for which a stage waits for two gathers of its weights, and for its gradients."""
     seconds = 0.0
-    for call, cell in zip(trace.calls[begin:end], cut.cost.cells[begin:end], strict=True):
+    for call, cell in zip(trace.calls[begin:end], costed.cost.cells[begin:end], strict=True):
         infos = [trace.parameters[name] for name in call.parameters]
         transfers = 0.0
         for moved, times in ((infos, 2), ([info for info in infos if info.is_trained], 1)):
             if sizes := [info.gathered_bytes for info in moved]:
                 # A tensor has one owner, which sends it to every peer.
-                owned = max(sum(sizes) / cut.tensor / cut.weights, *sizes)
-                transfers += times * cut.topology.estimate_scatter(cut.tensor * cut.weights, cut.weights - 1, owned)
-        hidden = OVERLAP * min(transfers, cell.forward + cell.backward) if cut.topology.is_direct else 0.0
+                owned = max(sum(sizes) / costed.tensor / costed.weights, *sizes)
+                transfers += times * costed.topology.estimate_scatter(
+                    costed.tensor * costed.weights, costed.weights - 1, owned
+                )
+        hidden = OVERLAP * min(transfers, cell.forward + cell.backward) if costed.topology.is_direct else 0.0
         seconds += transfers - hidden
     return seconds
 
 
-def _assign_micro_batches(cut: CostedCut, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
+def _assign_micro_batches(costed: CostedLayout, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
     """Return the number of micro-batches per data-parallel replica."""
-    group_size = 1 if cut.profile is None else cut.profile.group_size
-    if len(set(cut.slow)) == 1 and group_size > 1:
-        shares = split_rounds(micro_batch_count, len(cut.slow) // cut.weights, cut.weights, group_size)
-        return [len(range(*share, cut.weights)) for share in shares for _ in range(cut.weights)]
-    if len(set(cut.slow)) == 1:
-        return [end - begin for begin, end in split_evenly(micro_batch_count, len(cut.slow))]
-    loads = [sum(run.backward for run in runs[stage :: cut.stages]) for stage in range(cut.stages)]
-    bottlenecks = [max(load * slowdown for load, slowdown in zip(loads, slow, strict=True)) for slow in cut.slow]
+    group_size = 1 if costed.profile is None else costed.profile.group_size
+    if len(set(costed.slow)) == 1 and group_size > 1:
+        shares = split_rounds(micro_batch_count, len(costed.slow) // costed.weights, costed.weights, group_size)
+        return [len(range(*share, costed.weights)) for share in shares for _ in range(costed.weights)]
+    if len(set(costed.slow)) == 1:
+        return [end - begin for begin, end in split_evenly(micro_batch_count, len(costed.slow))]
+    loads = [sum(run.backward for run in runs[stage :: costed.stages]) for stage in range(costed.stages)]
+    bottlenecks = [max(load * slowdown for load, slowdown in zip(loads, slow, strict=True)) for slow in costed.slow]
     return split_by_cost(micro_batch_count, bottlenecks, group_size=group_size)
 
 
-def _slowed(cut: CostedCut, survey: Survey, copies: int) -> Slowed:
+def _slowed(costed: CostedLayout, survey: Survey, copies: int) -> Slowed:
     """Return the CPU contention function for the cores available to `copies` replicas."""
-    cores = survey.cores * copies / len(cut.slow)
-    return cache(lambda rows: slowness(cut.cost, rows * cut.tensor / cores) if cores else 1.0)
+    cores = survey.cores * copies / len(costed.slow)
+    return cache(lambda rows: slowness(costed.cost, rows * costed.tensor / cores) if cores else 1.0)
 
 
-def _update_seconds(cut: CostedCut, survey: Survey, optimizer: int) -> float:
+def _update_seconds(costed: CostedLayout, survey: Survey, optimizer: int) -> float:
     """Return the time of the gradient all-reduce and the optimizer step."""
-    cost = cut.cost
-    cells = cut.cost.cells
-    copies = len(cut.slow)
-    most = max(_weights(cut, stage) for stage in range(cut.stages)) / cut.weights
+    cost = costed.cost
+    cells = costed.cost.cells
+    copies = len(costed.slow)
+    most = max(_weights(costed, stage) for stage in range(costed.stages)) / costed.weights
     weights = sum(cell.weights for cell in cells)
-    exchange = cut.topology.estimate_dp_all_reduce(cut.tensor * cut.weights * cut.stages, most)
-    update = cost.update * most / max(1, weights) / optimizer * max(map(max, cut.slow))
-    return _slowed(cut, survey, copies)(copies * cut.stages) * (exchange + update)
+    exchange = costed.topology.estimate_dp_all_reduce(costed.tensor * costed.weights * costed.stages, most)
+    update = cost.update * most / max(1, weights) / optimizer * max(map(max, costed.slow))
+    return _slowed(costed, survey, copies)(copies * costed.stages) * (exchange + update)
 
 
-def _weights(cut: CostedCut, stage: int) -> int:
-    return sum(cut.cost.cells[cell].weights for cell in cut.cells_of(stage))
+def _weights(costed: CostedLayout, stage: int) -> int:
+    return sum(costed.cost.cells[cell].weights for cell in costed.cells_of(stage))
 
 
 def slowness(cost: Cost, each: float) -> float:
@@ -309,17 +317,17 @@ def slowness(cost: Cost, each: float) -> float:
     raise AssertionError("the last point is above")
 
 
-def _needs(cut: CostedCut, stage: int, optimizer: int, survey: Survey) -> Needs:
+def _needs(costed: CostedLayout, stage: int, optimizer: int, survey: Survey) -> Needs:
     """Return the memory breakdown of a stage's rank in graph mode."""
-    cost = cut.cost
-    cells = cut.cost.cells
-    stage_cells = [cells[cell] for cell in cut.cells_of(stage)]
+    cost = costed.cost
+    cells = costed.cost.cells
+    stage_cells = [cells[cell] for cell in costed.cells_of(stage)]
     weights = sum(cell.weights for cell in cells)
     own = sum(cell.weights for cell in stage_cells)
     frozen = sum(cell.frozen for cell in stage_cells)
     states = (cost.state - weights - sum(cell.frozen for cell in cells)) * own / max(1, weights) / optimizer
     kept = cost.kept * sum(cell.forward for cell in stage_cells) / sum(cell.forward for cell in cells)
-    waiting = 2 * (cut.stages - 1 - stage) * max(cell.gives for cell in cells)
+    waiting = 2 * (costed.stages - 1 - stage) * max(cell.gives for cell in cells)
     rest = survey.process + (COPIES - 1) * (own + frozen + states) + (GRADIENTS - 1) * own
     return Needs(own + frozen, own, round(states), round(kept + waiting), round(rest))
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from benchmarks.emulated.models import DEEPSEEK_V3
 from benchmarks.emulated.training import SHARED_PLACEHOLDERS
 from service.planning.configs import parse_config
-from service.planning.spread import count_startup_bytes
+from service.planning.parallel_config import count_startup_bytes
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from workers.common.local_spec import checked, read_spec, work_of

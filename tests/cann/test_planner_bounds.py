@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from service.planning.configs import parse_config
-from service.planning.spread import count_cache_bytes
+from service.planning.parallel_config import count_cache_bytes
 from tests.cann.node import create_node
 from tests.cann.worker import Worker
 from tests.numerics.finetune.rollouts import describe_job

@@ -6,7 +6,7 @@ from ctypes import byref, c_size_t, c_void_p
 import numpy as np
 import pytest
 
-from service.planning.spread import Spread, count_workspace_bytes
+from service.planning.parallel_config import ParallelConfig, count_workspace_bytes
 from service.planning.transformer import Transformer
 from tests.cann.kernels.attention_tiling import Problem, tile_forward, tile_gradient
 from tests.cann.test_runtime import FLOAT32, INVALID_OPERAND, INVALID_PARAMETER, MIB, in_new_process
@@ -43,7 +43,7 @@ def test_the_planner_counts_the_largest_workspace_of_attention(tensor, head_size
         for is_causal in (True, False)
     ]
     tilings = [tiling for each in problems for tiling in (tile_forward(each), tile_gradient(each, True))]
-    planned = count_workspace_bytes(model, Spread(tensor, 1, 1, 2, 1))
+    planned = count_workspace_bytes(model, ParallelConfig(tensor, 1, 1, 2, 1))
     assert planned == max(tiling.workspace_bytes for tiling in tilings)
 
 

@@ -176,7 +176,7 @@ def test_failures_in_evaluations_and_a_restart_in_another_layout_change_nothing(
     ("ranks", "fields"),
     [
         (2, {"execution": "graph", "params": {"sliced": True}, "layout": {"tensor": 2}}),
-        (2, {"execution": "graph", "layout": {"optimizer": 2}, "environment": {"MUSTER_ROAD": "copied"}}),
+        (2, {"execution": "graph", "layout": {"optimizer": 2}, "environment": {"MUSTER_TRANSFER_MODE": "copied"}}),
         (2, {"execution": "blocks", "layout": {"weights": 2}, "audit": 1}),
     ],
     ids=["sliced graph", "copying graph", "blocks"],

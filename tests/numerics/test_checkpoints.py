@@ -30,7 +30,7 @@ def corrupt(storage, step, name):
         pytest.param(1, {"execution": "blocks"}, marks=pytest.mark.endurance),
         pytest.param(1, {"execution": "eager"}, marks=pytest.mark.endurance),
         pytest.param(2, {"layout": {"optimizer": 2}}, marks=pytest.mark.endurance),
-        pytest.param(1, {"environment": {"MUSTER_ROAD": "copied"}}, marks=pytest.mark.endurance),
+        pytest.param(1, {"environment": {"MUSTER_TRANSFER_MODE": "copied"}}, marks=pytest.mark.endurance),
     ],
 )
 def test_all_stages_fall_back_past_tensors_that_only_one_reads(ranks, fields, tmp_path):

@@ -11,7 +11,7 @@ from workers.local import LocalRun
 
 pytestmark = pytest.mark.mindspore
 DENSE, TIED, ARCHITECTURES = (ROOT / "tests" / "programs" / name for name in ("dense", "resharded", "architectures"))
-COPIED = {"environment": {"MUSTER_ROAD": "copied"}}
+COPIED = {"environment": {"MUSTER_TRANSFER_MODE": "copied"}}
 WIDTH = 512
 LAYERS = 2
 GRADIENT_BYTES = 4 * LAYERS * (WIDTH + 1) * WIDTH

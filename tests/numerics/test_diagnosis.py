@@ -187,7 +187,7 @@ def test_ranks_that_share_the_hashing_of_large_gradients_record_the_same_fingerp
     spec = {"program": "program:build", "execution": "eager", "shards": 5, "shard_batch": 2, "steps": 2}
     spec["params"] = {"width": 1001, "samples": 20}
     one = run_local(spec, MLP, 1, tmp_path / "one", servers=SERVERS)
-    copied = spec | {"audit": 1, "environment": {"MUSTER_ROAD": "copied"}}
+    copied = spec | {"audit": 1, "environment": {"MUSTER_TRANSFER_MODE": "copied"}}
     assert read_history(run_local(copied, MLP, 3, tmp_path / "three", servers=SERVERS)) == read_history(one)
 
 

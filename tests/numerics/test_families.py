@@ -130,7 +130,7 @@ def test_many_draws_match_transformers(reference, tmp_path, seed):
     ("spec", "tolerance"),
     [
         ({"precision": {"compute": "fp16", "loss_scale": 8}}, 0.05),
-        ({"environment": {"MUSTER_ROAD": "copied"}}, TOLERANCE),
+        ({"environment": {"MUSTER_TRANSFER_MODE": "copied"}}, TOLERANCE),
     ],
     ids=["fp16", "copying mode"],
 )

@@ -86,7 +86,7 @@ def test_the_tape_keeps_no_tensor_that_a_custom_gradient_ignores(trainer):
 
 @pytest.mark.endurance
 def test_copying_mode_gives_the_results_of_float32_storage(tmp_path):
-    with open_trainer(tmp_path, MUSTER_ROAD="copied") as copying:
+    with open_trainer(tmp_path, MUSTER_TRANSFER_MODE="copied") as copying:
         for execution in ("blocks", "eager"):
             compare_storage(copying, "views", "bfloat16", {"execution": execution})
 

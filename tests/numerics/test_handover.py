@@ -63,11 +63,11 @@ class SecondPartitionSpares(LocalRun):
         return super()._start(host, layout, min(host, 1))
 
 
-@pytest.mark.parametrize("road", [pytest.param("", marks=pytest.mark.endurance), "copied"])
+@pytest.mark.parametrize("transfer_mode", [pytest.param("", marks=pytest.mark.endurance), "copied"])
 def test_sole_holder_hands_its_partition_to_a_joining_rank(
-    road: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    transfer_mode: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MUSTER_ROAD", road)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", transfer_mode)
     with crew(tmp_path, 2, 1, SPREAD, kind=SecondPartitionSpares, **fields(layout={"tensor": 2})) as made:
         made.until(5)
         made.go([0, made.add()], leaving=[1], givers=[0, 1])

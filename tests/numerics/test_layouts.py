@@ -77,7 +77,7 @@ def test_copied_transfer_mode_gives_the_same_weights(
 ) -> None:
     """As on accelerators, host arrays do not alias the parameters. Covers pipeline stages and optimizer sharding."""
     before = alone(code)
-    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", "copied")
     assert like(spread(code, 4, tmp_path, stages=2, optimizer=2), before)
 
 

@@ -73,7 +73,7 @@ def test_scaling_up_with_a_degraded_replica_keeps_the_weights(tmp_path, train_al
 @endurance
 def test_copied_gradients_keep_the_weights(tmp_path, train_alone, monkeypatch):
     baseline = train_alone("graph").result
-    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", "copied")
     assert like(run_local(SPEC | make_spec("graph"), QUANTIZED, 2, tmp_path, servers=SERVERS).result, baseline)
 
 

@@ -40,7 +40,7 @@ def test_data_flow_is_followed_exactly(part, tmp_path):
     "fields",
     [
         {},
-        pytest.param({"environment": {"MUSTER_ROAD": "copied"}}, marks=pytest.mark.endurance),
+        pytest.param({"environment": {"MUSTER_TRANSFER_MODE": "copied"}}, marks=pytest.mark.endurance),
         pytest.param({"execution": "blocks", "compress": {"activations": "fp16"}}, marks=pytest.mark.endurance),
         pytest.param({"compress": {"gradients": "1bit"}}, marks=pytest.mark.endurance),
     ],

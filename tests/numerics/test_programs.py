@@ -102,7 +102,7 @@ def found(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.fixture(scope="module")
 def copied(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    return trained(tmp_path_factory.mktemp("copied"), list_selected(request, "copied"), MUSTER_ROAD="copied")
+    return trained(tmp_path_factory.mktemp("copied"), list_selected(request, "copied"), MUSTER_TRANSFER_MODE="copied")
 
 
 def trained(folder: Path, cases: Iterable[str], **environment: str) -> dict[str, Any]:

@@ -152,11 +152,11 @@ def test_survivors_continue_and_send_the_state_to_a_joining_rank(tmp_path: Path,
         assert all(len(values) == 1 for values in points.values()), "one value a step, whoever computed it"
 
 
-@pytest.mark.parametrize("road", [pytest.param("", marks=pytest.mark.endurance), "copied"])
+@pytest.mark.parametrize("transfer_mode", [pytest.param("", marks=pytest.mark.endurance), "copied"])
 def test_scale_up_and_down_happen_between_steps(
-    road: str, tmp_path: Path, alone: Result, monkeypatch: pytest.MonkeyPatch
+    transfer_mode: str, tmp_path: Path, alone: Result, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MUSTER_ROAD", road)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", transfer_mode)
     with crew(tmp_path, 1, 2) as made:
         made.until(5)
         first = made.add()

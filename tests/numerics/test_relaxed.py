@@ -90,7 +90,7 @@ def test_replicas_stay_identical_in_every_layout_but_not_without_synchronization
 @pytest.mark.endurance
 @pytest.mark.parametrize(("execution", "transfer"), [("graph", ""), ("blocks", "copied")])
 def test_sharded_optimizer_survives_a_death_during_synchronization(tmp_path, monkeypatch, execution, transfer):
-    monkeypatch.setenv("MUSTER_ROAD", transfer)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", transfer)
     (tmp_path / "slow").touch()
     spec = SPEC | {"execution": execution, "layout": {"optimizer": 2}, "params": {"folder": str(tmp_path)}}
 

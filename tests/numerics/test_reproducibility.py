@@ -76,13 +76,13 @@ ABORTS = [
 ]
 
 
-@pytest.mark.parametrize(("ranks", "road"), [full(1, ""), full(2, ""), (3, ""), full(2, "copied")])
+@pytest.mark.parametrize(("ranks", "transfer_mode"), [full(1, ""), full(2, ""), (3, ""), full(2, "copied")])
 def test_step_aborted_and_repeated_at_every_point_preserves_the_weights(
-    ranks: int, road: str, tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
+    ranks: int, transfer_mode: str, tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every rank aborts the step once at each point. Step 23 ends an epoch and is aborted twice."""
     alone(DIGITS, shared)
-    monkeypatch.setenv("MUSTER_ROAD", road)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", transfer_mode)
     ended = train_wrapped(DIGITS, ranks, tmp_path, wrap={"aborts": ABORTS}, **SHORT[DIGITS])
     assert ended.generations > len(ABORTS) - 2
     assert ended.result.weights_sha256 == alone(DIGITS, shared).result.weights_sha256

@@ -56,7 +56,7 @@ def test_a_new_rate_gives_the_weights_of_a_schedule_with_both_rates(tmp_path, ex
 def test_a_longer_or_shorter_list_of_rates_replaces_the_stored_one(tmp_path):
     def select(rates):
         params = {"optimizer": "AdamW", "learning_rate": rates}
-        return {"execution": "eager", "params": params, "environment": {"MUSTER_ROAD": "copied"}}
+        return {"execution": "eager", "params": params, "environment": {"MUSTER_TRANSFER_MODE": "copied"}}
 
     rates = [0.2, 0.2, 0.05, 0.01]
     expected = train(PROGRAM, 1, tmp_path / "schedule", **select(rates)).result

@@ -53,82 +53,83 @@ def made(request: pytest.FixtureRequest) -> tuple[Transfer, Network, Any]:
     network = Network()
     x = np.full(4, 3, np.float32)
     set_copying(request.param is CopyTransfer)
-    road: Transfer = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
+    transfer: Transfer = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
     for _ in range(2):
-        road.run(network, [make_tensor(x)])
-    road.bind()
-    return road, network, x
+        transfer.run(network, [make_tensor(x)])
+    transfer.bind()
+    return transfer, network, x
 
 
 def test_writes_are_visible_between_graph_and_host_arrays(made: tuple[Transfer, Network, Any]) -> None:
-    road, network, x = made
-    road.views["weight"][...] = [1, 2, 3, 4]
-    road.draw([np.int32(5)])
-    assert road.run(network, [make_tensor(x)]).asnumpy().tolist() == [15, 30, 45, 60]
-    assert road.views["calls"] == 3
-    road.views["calls"][...] = 7
-    road.run(network, [make_tensor(x)])
-    assert road.views["calls"] == 8
-    assert road.views["weight"].tolist() == [1, 2, 3, 4]
-    assert road.detached() == []
+    transfer, network, x = made
+    transfer.views["weight"][...] = [1, 2, 3, 4]
+    transfer.draw([np.int32(5)])
+    assert transfer.run(network, [make_tensor(x)]).asnumpy().tolist() == [15, 30, 45, 60]
+    assert transfer.views["calls"] == 3
+    transfer.views["calls"][...] = 7
+    transfer.run(network, [make_tensor(x)])
+    assert transfer.views["calls"] == 8
+    assert transfer.views["weight"].tolist() == [1, 2, 3, 4]
+    assert transfer.detached() == []
 
 
 def test_inputs_are_read_when_the_graph_runs(made: tuple[Transfer, Network, Any]) -> None:
-    road, network, x = made
-    inputs = road.inputs([x])
+    transfer, network, x = made
+    inputs = transfer.inputs([x])
     for value in (2, 5):
         x[...] = value
-        assert read_tensor(road.run(network, inputs(np.float32(0.5)))).tolist() == [value / 2] * 4
+        assert read_tensor(transfer.run(network, inputs(np.float32(0.5)))).tolist() == [value / 2] * 4
 
 
 def test_transfer_preserves_every_bit(made: tuple[Transfer, Network, Any]) -> None:
     """Includes denormals, which arithmetic may flush to zero, and NaN payloads."""
-    road, network, x = made
+    transfer, network, x = made
     odd = np.array([1, 0x80000000, 0x7FC12345, 0x00012345], np.uint32)
-    road.views["weight"].view(np.uint32)[...] = odd
-    road.run(network, [make_tensor(x)])
-    assert road.views["weight"].view(np.uint32).tolist() == odd.tolist()
+    transfer.views["weight"].view(np.uint32)[...] = odd
+    transfer.run(network, [make_tensor(x)])
+    assert transfer.views["weight"].view(np.uint32).tolist() == odd.tolist()
 
 
-def test_copies_share_no_memory_even_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("variable", ["MUSTER_TRANSFER_MODE", "MUSTER_ROAD"])
+def test_copies_share_no_memory_even_on_a_cpu(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise these tests could not detect code that relies on aliasing."""
-    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    monkeypatch.setenv(variable, "copied")
     network = Network()
     x = np.full(4, 3, np.float32)
-    road = create_transfer({"weight": network.weight, "calls": network.calls}, [network.key])
-    outputs = road.run(network, [make_tensor(x)])
-    before = road.views["weight"]
+    transfer = create_transfer({"weight": network.weight, "calls": network.calls}, [network.key])
+    outputs = transfer.run(network, [make_tensor(x)])
+    before = transfer.views["weight"]
     given = read_tensor(outputs)
     outputs.asnumpy()[...] = 0
     assert given.tolist() == [3] * 4
-    road.run(network, [make_tensor(x)])
+    transfer.run(network, [make_tensor(x)])
     before[...] = 9
-    assert network.weight.asnumpy().tolist() == road.views["weight"].tolist() == [1] * 4
+    assert network.weight.asnumpy().tolist() == transfer.views["weight"].tolist() == [1] * 4
 
 
 def test_reading_the_state_uploads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MUSTER_ROAD", "copied")
-    road = create_transfer({"weight": Network().weight}, [])
-    state = State(road.views, ("weight",))
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", "copied")
+    transfer = create_transfer({"weight": Network().weight}, [])
+    state = State(transfer.views, ("weight",))
     uploaded = LINK.uploaded
-    assert "weight" in road.views
+    assert "weight" in transfer.views
     assert state.copy()["weight"].tolist() == [1] * 4
-    state.digest(), state.weights_sha256(), road.flush()
+    state.digest(), state.weights_sha256(), transfer.flush()
     assert LINK.uploaded == uploaded
 
 
 def test_a_constant_is_hashed_once_until_it_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", "copied")
     network = Network()
-    road = create_transfer({"weight": network.weight, "calls": network.calls}, [])
-    road.views.constants = {"weight"}
-    state = State(road.views, ("weight",))
+    transfer = create_transfer({"weight": network.weight, "calls": network.calls}, [])
+    transfer.views.constants = {"weight"}
+    state = State(transfer.views, ("weight",))
     state.digest()
     downloaded = LINK.downloaded
     assert state.describe("weight").read_checksum() == compute_checksum(np.ones(4, np.float32))
     assert (state.describe("calls").read_checksum, LINK.downloaded) == (None, downloaded)
     state.arrays["weight"][...] = 2
-    road.flush()
+    transfer.flush()
     assert state.describe("weight").read_checksum() == compute_checksum(np.full(4, 2, np.float32))
 
 
@@ -163,9 +164,9 @@ class GoingOn(LocalRun):
 def test_checkpoints_are_portable_between_transfer_modes(
     saves: str, goes_on: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MUSTER_ROAD", saves)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", saves)
     run_local(SPEC | {"pace_ms": 0, "epochs": 3}, TINY, 1, tmp_path, servers=SERVERS)
-    monkeypatch.setenv("MUSTER_ROAD", goes_on)
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", goes_on)
     with crew(tmp_path, 1, 0, kind=GoingOn, pace_ms=0) as made:
         ended = made.result()
         restored = made.run.ranks[0].report.restored

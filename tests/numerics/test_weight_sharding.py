@@ -129,7 +129,7 @@ def test_pipelines_and_rollbacks_keep_all_results(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("fields", "road"),
+    ("fields", "transfer_mode"),
     [
         ({"execution": "blocks", "recompute": "all", "conformance": "on", "audit": 1}, ""),
         ({"precision": {"compute": "fp16", "loss_scale": 8}, "compress": {"gradients": "bf16"}}, "copied"),
@@ -137,8 +137,8 @@ def test_pipelines_and_rollbacks_keep_all_results(tmp_path):
     ],
     ids=["compiled and checked", "fixed scale", "dynamic scale"],
 )
-def test_other_features_keep_all_results(fields, road, tmp_path, monkeypatch):
-    monkeypatch.setenv("MUSTER_ROAD", road)
+def test_other_features_keep_all_results(fields, transfer_mode, tmp_path, monkeypatch):
+    monkeypatch.setenv("MUSTER_TRANSFER_MODE", transfer_mode)
     fields = fields | {"params": {"rare": "skip"}}
     alone = train(CODE, 1, tmp_path / "alone", **fields | {"conformance": "off", "audit": 0})
     sharded = train(CODE, 2, tmp_path / "sharded", layout={"weights": 2}, **fields)

@@ -20,7 +20,7 @@ from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.processes import end_with_parent, running_child
 from workers.common.scratch import find_scratch
-from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
+from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE, TRANSFER_MODE_VARIABLES
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
 from workers.conformance.recordings import RankRecording, ReferenceRequest, Unchecked, get_layout, make_verdict, skip
@@ -70,7 +70,7 @@ def measure_spare_memory() -> int:
 
 def create_cpu_environment() -> dict[str, str]:
     """Return the variables of a child process that must not use the rank's accelerator."""
-    hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, "MUSTER_ROAD")
+    hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, *TRANSFER_MODE_VARIABLES)
     environment = _initial_environment or os.environ
     return {name: value for name, value in environment.items() if name not in hidden} | NO_ACCELERATORS
 

@@ -14,6 +14,8 @@ from workers.common.wire.devices import (
     KERNEL_TARGET_VARIABLE,
     NO_ACCELERATORS,
     SIMULATION_VARIABLE,
+    TRANSFER_MODE_VARIABLE,
+    TRANSFER_MODE_VARIABLES,
     VISIBLE_VARIABLES,
     DeviceKind,
     is_simulated,
@@ -45,7 +47,7 @@ ALLOWED = (
     "ASCEND_AICPU_PATH",
     "TOOLCHAIN_HOME",
     "CUDA_HOME",
-    "MUSTER_ROAD",
+    *TRANSFER_MODE_VARIABLES,
     FOLDER_VARIABLE,
     LIMIT_VARIABLE,
     CONFORMANCE_VARIABLE,
@@ -84,7 +86,7 @@ MIN_GLIBC = 2, 30
 LATE = (
     MARK,
     *VISIBLE_VARIABLES.values(),
-    "MUSTER_ROAD",
+    *TRANSFER_MODE_VARIABLES,
     FOLDER_VARIABLE,
     LIMIT_VARIABLE,
     CONFORMANCE_VARIABLE,
@@ -124,7 +126,7 @@ def _expose_device(outer: Mapping[str, str], device: DeviceKind) -> dict[str, st
         return dict(NO_ACCELERATORS)
     own = VISIBLE_VARIABLES[device]
     hidden = {name: value for name, value in NO_ACCELERATORS.items() if name != own}
-    simulation = {SIMULATION_VARIABLE: "1", "MUSTER_ROAD": "copied"} if is_simulated(outer) else {}
+    simulation = {SIMULATION_VARIABLE: "1", TRANSFER_MODE_VARIABLE: "copied"} if is_simulated(outer) else {}
     # By default CUDA numbers the fastest GPU first, whereas `nvidia-smi` and the health checks follow the PCI bus.
     order = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if device == "gpu" else {}
     visible = {own: outer[own]} if own in outer else {}

@@ -29,7 +29,7 @@ Subtrees = Mapping[int, Sequence[Subtree]]
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class BucketRange:
     """The elements [begin, end) of a bucket, which `reducer` sums for all `holders`."""
 
     bucket: int
@@ -39,11 +39,11 @@ class Piece:
     holders: tuple[int, ...]
 
 
-Round = list[Piece]
+Round = list[BucketRange]
 
 
 @dataclass(frozen=True, slots=True)
-class RoundTransfers(Transfers[Piece]):
+class RoundTransfers(Transfers[BucketRange]):
     """One rank's side of a round, and the counts that all ranks need for its two all-to-alls."""
 
     max_reduced: int
@@ -154,19 +154,19 @@ def route_round(rank: int, ranks: tuple[int, ...], pieces: Round) -> RoundTransf
 
 def _split_turns(
     sizes: Sequence[int], buckets: Sequence[int], ranks: tuple[int, ...], max_span: int
-) -> Iterator[list[Piece]]:
+) -> Iterator[list[BucketRange]]:
     """Cut a sequence of buckets into turns, each with one span for each rank."""
     total = sum(sizes[bucket] for bucket in buckets)
     span_count = max(1, math.ceil(total / (max_span * len(ranks)))) * len(ranks)
     span = math.ceil(total / (span_count * ALIGNMENT)) * ALIGNMENT
-    turns = defaultdict[int, list[Piece]](list)
+    turns = defaultdict[int, list[BucketRange]](list)
     position = 0
     for bucket in buckets:
         begin = 0
         while begin < sizes[bucket]:
             length = min(sizes[bucket] - begin, span - position % span)
             turn, place = divmod(position // span, len(ranks))
-            turns[turn].append(Piece(bucket, begin, begin + length, ranks[place], ranks))
+            turns[turn].append(BucketRange(bucket, begin, begin + length, ranks[place], ranks))
             begin += length
             position += length
     return iter(turns.values())

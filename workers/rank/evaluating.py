@@ -127,8 +127,7 @@ class Evaluator(Hook):
         rank_state.page.enter(Activity.SAVE, step)
         is_reader = self._generation.group.rank == 0  # one rank reads the storage for all
         is_missing = is_reader and find_best_step(rank_state.storage, rank_state.work.job) != step
-        headers = self._generation.gather_headers(flag=is_missing)
-        return not headers[0].flag
+        return not self._generation.broadcast_flag(flag=is_missing)
 
 
 class RungGate(Hook):

@@ -111,6 +111,10 @@ class Generation:
         self.rank_state.page.enter(Activity.IDLE, self.rank_state.state.step)
         return headers
 
+    def broadcast_flag(self, *, flag: bool) -> bool:
+        """Return rank 0's `flag` on every rank. All ranks must call it."""
+        return self.gather_headers(flag=flag)[0].flag
+
     def gather_records(self, records: Sequence[MicroBatchRecord], *, flag: bool = False) -> tuple[Header, ...]:
         """All-gather headers with records outside a step. Of the ranks that share a micro-batch, one sends it."""
         return self.gather_headers(records=pack_records(records) if self.groups.reports_loss else (), flag=flag)

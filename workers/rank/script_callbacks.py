@@ -50,7 +50,7 @@ class Effects(msgspec.Struct, frozen=True):
     stops: bool = False
 
 
-class Progress(msgspec.Struct):
+class CallbackProgress(msgspec.Struct):
     """How far the callbacks have run."""
 
     step: int
@@ -141,14 +141,14 @@ class Leader:
         summaries.flush_summaries()
         self._open_files.flush()
 
-    def _load_progress(self, source: Source) -> Progress:
+    def _load_progress(self, source: Source) -> CallbackProgress:
         path = self._files.mirror.resume / PROGRESS_FILE
         history = self._rank_state.step_monitor.history
         first_step = history.start.total
         step = self._rank_state.state.step
-        progress = Progress(first_step - 1, is_open=False)
+        progress = CallbackProgress(first_step - 1, is_open=False)
         if path.exists():
-            progress = msgspec.msgpack.decode(path.read_bytes(), type=Progress)
+            progress = msgspec.msgpack.decode(path.read_bytes(), type=CallbackProgress)
             try:
                 self._objects.prepare(progress.snapshot)()
             except Exception as error:  # noqa: BLE001 - the script has built other objects, or a new job has other code

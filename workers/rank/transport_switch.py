@@ -69,7 +69,7 @@ class HcclHistory:
 HISTORY = HcclHistory()
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True):
+class SetupProgress(msgspec.Struct, frozen=True, array_like=True):
     """A member's progress in the set-up."""
 
     is_open: bool
@@ -206,7 +206,7 @@ class TransportSwitch(Hook):
             error = self._check_timeout()
         if error and (uid := self._rank_state.work.hccl.unlisted_uid) is not None:  # HCCL gives only a number
             error = Reason.all([error, Reason.of("hccl_no_account", uid=uid)])
-        members = self._generation.all_gather(Progress(is_settled, Why.of(error), waits), Progress)
+        members = self._generation.all_gather(SetupProgress(is_settled, Why.of(error), waits), SetupProgress)
         failed = next((rank for rank, member in enumerate(members) if member.error.text), None)
         self._is_opening = failed is None and not all(member.is_open for member in members)
         if failed is not None:

@@ -15,7 +15,7 @@ EVALUATION = re.compile(r"\b(?:validating|evaluating|evaluation|testing)\b", re.
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class LoggedProgress:
     """The progress parsed from one line."""
 
     loss: float
@@ -42,7 +42,7 @@ class Epochs:
         return self.before + max(0, epoch - self.first) * self.steps
 
 
-def parse_progress(line: str) -> Progress | None:
+def parse_progress(line: str) -> LoggedProgress | None:
     """Parse a log line. Return None unless it has a training loss and an epoch or step."""
     loss = LOSS.search(line)
     epoch = EPOCH.search(line)
@@ -53,7 +53,7 @@ def parse_progress(line: str) -> Progress | None:
     if EVALUATION_PREFIX.search(line, 0, loss.start()):
         return None
     batches = int(step[2] or 0) if step is not None else 0
-    return Progress(float(loss[1]), epoch and int(epoch[1]), step and int(step[1]), batches)
+    return LoggedProgress(float(loss[1]), epoch and int(epoch[1]), step and int(step[1]), batches)
 
 
 class ProgressReader:
@@ -68,9 +68,9 @@ class ProgressReader:
         self._total = 0
         self._position = 0
         self._restarts = 0
-        self._last: Progress | None = None
+        self._last: LoggedProgress | None = None
 
-    def read(self, text: str) -> Progress | None:
+    def read(self, text: str) -> LoggedProgress | None:
         """Return the new progress in a line or frame, or None."""
         # In "Epoch: 30%|", 30 is not an epoch.
         bar = BAR.search(text)
@@ -89,10 +89,10 @@ class ProgressReader:
         self._last = progress
         return progress
 
-    def _is_redrawn(self, progress: Progress) -> bool:
+    def _is_redrawn(self, progress: LoggedProgress) -> bool:
         return self._last is not None and replace(self._last, loss=0.0) == replace(progress, loss=0.0)
 
-    def _read_bar(self, done: int, total: int, label: str) -> Progress | None:
+    def _read_bar(self, done: int, total: int, label: str) -> LoggedProgress | None:
         loss = LOSS.search(label)
         epoch = EPOCH.search(label)
         prefix = label if loss is None else label[: loss.start()]
@@ -108,7 +108,7 @@ class ProgressReader:
         self._position = done
         # Only a restart shows that the bar spans one epoch, and not the whole run.
         batches = total if self._restarts else 0
-        return Progress(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, batches)
+        return LoggedProgress(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, batches)
 
 
 def _names_evaluation(label: str) -> bool:
@@ -134,7 +134,7 @@ class Counter:
         self._stride = 1
         self._epoch: int | None = None
 
-    def count(self, progress: Progress) -> int:
+    def count(self, progress: LoggedProgress) -> int:
         """Return the number of steps made by the time of a line."""
         self._is_from_zero |= progress.step == 0
         offset = 1 if self._is_from_zero else 0

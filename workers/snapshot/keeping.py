@@ -39,7 +39,7 @@ SUCCESSOR_CHECK_SECONDS = 2.0
 EVENTS = COMMAND_EVENTS | {"open", "os.remove", "os.rename", "os.truncate"}
 
 
-class Progress(Protocol):
+class RunPosition(Protocol):
     """The run's position, which changes as it trains."""
 
     step: int
@@ -55,7 +55,7 @@ class CheckpointKeeper:
         self,
         files: FileTracker,
         run: SavedFile,
-        progress: Progress,
+        progress: RunPosition,
         warn: Callable[[Reason], None],
         read_reached_step: Callable[[], int],
         remote_ranks: Collection[int] = (),

@@ -11,7 +11,7 @@ from workers.tokens.catalog import Catalog
 from workers.tokens.matching import Place
 
 
-class Piece(NamedTuple):
+class TokenRange(NamedTuple):
     """A range of the axis, and the file of a source that has these tokens."""
 
     span: range
@@ -28,11 +28,11 @@ class Axis:
         self._places = places
         self._starts = dict(zip(sizes, accumulate(sizes.values(), initial=0), strict=False))
 
-    def locate(self, catalog: Catalog, source: str = "") -> list[Piece]:
+    def locate(self, catalog: Catalog, source: str = "") -> list[TokenRange]:
         """Return the pieces of a catalog's files, in their order."""
         starts = (self._find_start(file.data.name) for file in catalog.files)
         return [
-            Piece(range(start, start + file.tokens), file.data.name, source, catalog.keeps_overlaps)
+            TokenRange(range(start, start + file.tokens), file.data.name, source, catalog.keeps_overlaps)
             for start, file in zip(starts, catalog.files, strict=True)
         ]
 
@@ -44,12 +44,12 @@ class Axis:
 class Coverage:
     """A union of pieces. A position belongs to the first piece that has covered it."""
 
-    def __init__(self, pieces: Iterable[Piece] = ()) -> None:
-        self._pieces: list[Piece] = []
+    def __init__(self, pieces: Iterable[TokenRange] = ()) -> None:
+        self._pieces: list[TokenRange] = []
         """Disjoint, and in order."""
         self.extend(pieces)
 
-    def extend(self, pieces: Iterable[Piece]) -> list[tuple[Piece, Piece]]:
+    def extend(self, pieces: Iterable[TokenRange]) -> list[tuple[TokenRange, TokenRange]]:
         """Add pieces. Return each with each part of it that was covered already."""
         repeats = []
         for piece in pieces:
@@ -61,13 +61,13 @@ class Coverage:
             repeats += [(piece, each) for each in known]
         return repeats
 
-    def intersect(self, span: range) -> list[Piece]:
+    def intersect(self, span: range) -> list[TokenRange]:
         """Return the covered parts of a range."""
         pieces = self._pieces[self._count_before(span.start) : self._count_before(span.stop) + 1]
         parts = (range(max(each.span.start, span.start), min(each.span.stop, span.stop)) for each in pieces)
         return [each._replace(span=part) for each, part in zip(pieces, parts, strict=True) if part]
 
-    def find_in(self, pieces: Sequence[Piece]) -> Iterator[range]:
+    def find_in(self, pieces: Sequence[TokenRange]) -> Iterator[range]:
         """Yield the covered tokens of a dataset, as ranges of its concatenated pieces."""
         for piece, start in zip(pieces, _list_starts(pieces), strict=False):
             shift = start - piece.span.start
@@ -77,7 +77,7 @@ class Coverage:
         return bisect_right(self._pieces, position, key=lambda piece: piece.span.stop)
 
 
-def select_pieces(pieces: Sequence[Piece], spans: Iterable[range]) -> Iterator[Piece]:
+def select_pieces(pieces: Sequence[TokenRange], spans: Iterable[range]) -> Iterator[TokenRange]:
     """Yield the parts of a dataset's pieces that ranges of its tokens cover."""
     starts = _list_starts(pieces)
     for span in spans:
@@ -86,7 +86,7 @@ def select_pieces(pieces: Sequence[Piece], spans: Iterable[range]) -> Iterator[P
             yield piece._replace(span=piece.span[max(0, span.start - starts[number]) : span.stop - starts[number]])
 
 
-def _list_starts(pieces: Sequence[Piece]) -> list[int]:
+def _list_starts(pieces: Sequence[TokenRange]) -> list[int]:
     return [*accumulate((len(piece.span) for piece in pieces), initial=0)]
 
 
@@ -102,7 +102,7 @@ def order_sources(
     return [*dict.fromkeys([*weighted, *by_size])]
 
 
-def explain_repeats(pieces: Sequence[Piece]) -> list[Reason]:
+def explain_repeats(pieces: Sequence[TokenRange]) -> list[Reason]:
     """Return notes on the tokens that one dataset lists twice."""
     repeats = Coverage().extend(pieces)
     if not repeats:
@@ -112,7 +112,7 @@ def explain_repeats(pieces: Sequence[Piece]) -> list[Reason]:
     return [note, Reason.of("tokens_overlap_kept")] if piece.keeps_overlaps else [note]
 
 
-def explain_shared(sources: Iterable[Sequence[Piece]]) -> dict[str, list[Reason]]:
+def explain_shared(sources: Iterable[Sequence[TokenRange]]) -> dict[str, list[Reason]]:
     """Return notes on each source that has tokens of an earlier one."""
     earlier = Coverage()
     notes = {}
@@ -128,7 +128,7 @@ def explain_shared(sources: Iterable[Sequence[Piece]]) -> dict[str, list[Reason]
     return notes
 
 
-def check_separate(validation: Iterable[Piece], trained: Iterable[Piece]) -> list[Reason]:
+def check_separate(validation: Iterable[TokenRange], trained: Iterable[TokenRange]) -> list[Reason]:
     """Raise ProgramError if validation files have training tokens. A job of release 0.4.0 gets notes instead."""
     pieces = [*validation]
     notes = []
@@ -143,9 +143,9 @@ def check_separate(validation: Iterable[Piece], trained: Iterable[Piece]) -> lis
     return notes
 
 
-def _format_total(shared: Iterable[tuple[Piece, Piece]]) -> str:
+def _format_total(shared: Iterable[tuple[TokenRange, TokenRange]]) -> str:
     return f"{sum(len(part.span) for _, part in shared):,}"
 
 
-def _list_shared(pieces: Iterable[Piece], coverage: Coverage) -> list[tuple[Piece, Piece]]:
+def _list_shared(pieces: Iterable[TokenRange], coverage: Coverage) -> list[tuple[TokenRange, TokenRange]]:
     return [(piece, other) for piece in pieces for other in coverage.intersect(piece.span)]

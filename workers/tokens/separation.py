@@ -11,7 +11,7 @@ from typing import Any
 
 from workers.common.messages.reason import Reason
 from workers.tokens.dataset import TokenDataset
-from workers.tokens.overlaps import Coverage, Piece, check_separate, explain_shared, order_sources, select_pieces
+from workers.tokens.overlaps import Coverage, TokenRange, check_separate, explain_shared, order_sources, select_pieces
 
 
 def separate_sources(
@@ -39,7 +39,7 @@ def separate_sources(
 
 
 def _skip_shared(
-    training: dict[str, Any], validation: dict[str, Any], sources: Mapping[str, Sequence[Piece]], changed: set[str]
+    training: dict[str, Any], validation: dict[str, Any], sources: Mapping[str, Sequence[TokenRange]], changed: set[str]
 ) -> None:
     """Make each changed source skip the earlier ones' validation samples, and validate only on tokens of its own."""
     listed = Coverage()

@@ -21,7 +21,13 @@ from service.control.state.continuation import Continuation, Source
 from service.control.state.job import Phase
 from service.errors import StorageMismatch
 from service.install import launch_home, lifetime
-from service.install.launch_progress import Progress, explain_futility, load_progress, save_progress, update_progress
+from service.install.launch_progress import (
+    LaunchProgress,
+    explain_futility,
+    load_progress,
+    save_progress,
+    update_progress,
+)
 from service.install.rendezvous import Announcement, announcing
 from service.install.supervisor import ONE_MACHINE
 from service.presence import is_launch_home
@@ -56,7 +62,7 @@ class Head:
     settings: Settings
     job: str | None
     """The job that the head follows, or None until the command has submitted one."""
-    progress: Progress
+    progress: LaunchProgress
     held: Sequence[str] = ()
     """The jobs that the head has paused until all nodes have joined. No copy of the databases shows that."""
     feed: JobFeed | None = None

@@ -14,6 +14,7 @@ from service.planning.accelerators import ClusterSpec
 from service.planning.configs import ParsedModel, parse_config
 from service.planning.devices import DeviceSpec, devices
 from service.planning.host_path import HcclPath, HostPath
+from service.planning.parallel_config import RECOMPUTE, enumerate_configs, list_sharded_configs
 from service.planning.plan import (
     REACHED,
     SEARCHES,
@@ -22,10 +23,9 @@ from service.planning.plan import (
     count_buffers,
     estimate_after_loss,
     plan_accumulation,
-    plan_spreads,
+    plan_configs,
     predict_step_seconds,
 )
-from service.planning.spread import RECOMPUTE, shard_spread, spreads
 from service.planning.transformer import Transformer
 from workers.common.jobfolder import yaml_text
 from workers.common.jobfolder.jobfile import decode_text, with_field
@@ -127,8 +127,12 @@ def plan_on_devices(
     clusters = {"direct": replace(cluster, host=None), "host": cluster}
     if transport == "hccl" or cluster.device.is_npu:
         clusters["hccl"] = replace(cluster, host=HcclPath())
-    found = [each for spread in spreads(model, count, batch) for each in shard_spread(spread, cluster.device.each)]
-    candidates = plan_spreads(model, clusters[transport], found, SEARCHES[search], ways)
+    found = [
+        each
+        for parallel in enumerate_configs(model, count, batch)
+        for each in list_sharded_configs(parallel, cluster.device.each)
+    ]
+    candidates = plan_configs(model, clusters[transport], found, SEARCHES[search], ways)
     if not candidates:
         raise ValueError(
             f"no layout on {count} devices divides the model and a batch of {batch} evenly; change --ranks or --batch"
@@ -142,18 +146,22 @@ def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
 
 
 def _plan_row(plan: ParallelismPlan, model: Transformer, clusters: Mapping[str, ClusterSpec], transport: str) -> Json:
-    seconds = {name: predict_step_seconds(model, plan.spread, plan.cut, cluster) for name, cluster in clusters.items()}
-    spread = {"shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.spread).items()}
+    seconds = {
+        name: predict_step_seconds(model, plan.parallel, plan.assignment, cluster) for name, cluster in clusters.items()
+    }
+    parallel = {
+        "shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.parallel).items()
+    }
     return {
-        **spread,
-        **asdict(plan.cut),
+        **parallel,
+        **asdict(plan.assignment),
         "seconds": seconds["direct"],
         "host_seconds": seconds["host"],
         "hccl_seconds": seconds.get("hccl"),
         "memory": plan.needs.total,
         "memory_after_loss": estimate_after_loss(model, plan, clusters[transport]),
-        "gradient_buffers": count_buffers(model, plan.spread, clusters[transport]),
-        "accumulation_group_size": plan_accumulation(model, plan.spread, clusters[transport]).group_size,
+        "gradient_buffers": count_buffers(model, plan.parallel, clusters[transport]),
+        "accumulation_group_size": plan_accumulation(model, plan.parallel, clusters[transport]).group_size,
         "needs": asdict(plan.needs),
         "fits": plan.fits,
     }

@@ -6,7 +6,7 @@ from math import ceil
 from api.cli.full.on_devices import Json, usable_memory
 from service.planning.accelerators import ClusterSpec
 from service.planning.configs import ParsedModel
-from service.planning.spread import STATE, WEIGHT, count_cache_bytes, count_startup_bytes
+from service.planning.parallel_config import STATE, WEIGHT, count_cache_bytes, count_startup_bytes
 from service.planning.transformer import Transformer
 from workers.recipes.finetune.models.config import PREDICTION_LAYERS
 

@@ -26,8 +26,8 @@ from benchmarks.studies.planner.papers import peaks, steps
 from benchmarks.studies.planner.vtrain import GPT3, Measured, errors, fitted, on_a100, read
 from service.planning.accelerators import Efficiency
 from service.planning.devices import devices
+from service.planning.parallel_config import ParallelConfig, StageAssignment, enumerate_configs, memory
 from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, plans, stages_of
-from service.planning.spread import Cut, Spread, memory, spreads
 from service.planning.transformer import Transformer
 
 FEW = 20
@@ -78,14 +78,17 @@ def show(name: str, factors: Sequence[float], *more: object) -> None:
     print_row(name, len(off), float(np.mean(off)), median(off), *(more or "---"))
 
 
-def _is_refused(model: Transformer, of: Spread, _: float) -> bool:
-    return memory(model, of, Cut.even(model, of.stages, "full")) > USABLE_MEMORY_SHARE * devices()["A100"].memory
+def _is_refused(model: Transformer, of: ParallelConfig, _: float) -> bool:
+    return (
+        memory(model, of, StageAssignment.even(model, of.stages, "full"))
+        > USABLE_MEMORY_SHARE * devices()["A100"].memory
+    )
 
 
 def searches() -> None:
     """Report the step time penalty of the heuristic searches."""
     cluster = on_a100()
-    found = [stages_of(GPT3, spread, cluster) for spread in spreads(GPT3, *LARGE)]
+    found = [stages_of(GPT3, parallel, cluster) for parallel in enumerate_configs(GPT3, *LARGE)]
     best = [(stages, stages.step(deal)) for stages in found if (deal := SEARCHES["dynamic"](stages))]
     for name in ("greedy", "genetic"):
         dealt = [(stages.step(deal), least) for stages, least in best if (deal := SEARCHES[name](stages))]

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from service.planning.accelerators import ClusterSpec, step_seconds
-from service.planning.spread import (
+from service.planning.parallel_config import (
     SIZES,
     STATE,
-    Cut,
-    Spread,
+    ParallelConfig,
+    StageAssignment,
     activation_bytes,
     count_in_flight,
     count_parameters,
@@ -61,32 +61,42 @@ def _megatron(row: dict[str, Any], most: int, cluster: ClusterSpec) -> float:
     model = Transformer(layers, hidden, row["heads"], WORDS, 2048)
     copies = row["devices"] // row["tensor"] // stages
     work = 96 * batch * 2048 * layers * hidden**2 * (1 + 2048 / 6 / hidden + WORDS / 16 / layers / hidden)
-    spreads = [Spread(row["tensor"], stages, copies, size, batch // copies // size) for size in SIZES]
+    candidates = [ParallelConfig(row["tensor"], stages, copies, size, batch // copies // size) for size in SIZES]
     each = layers // stages if stages > 1 else 1
-    cuts = [Cut.even(model, stages, "full", runs) for runs in range(1, min(most, each) + 1) if each % runs == 0]
+    assignments = [
+        StageAssignment.even(model, stages, "full", runs) for runs in range(1, min(most, each) + 1) if each % runs == 0
+    ]
     seconds = min(
-        step_seconds(model, of, cut, cluster)
-        for of in spreads
-        for cut in cuts
+        step_seconds(model, of, assignment, cluster)
+        for of in candidates
+        for assignment in assignments
         if of.micro_batch_count * copies * of.samples == batch
     )
     return float(seconds * row["devices"] * row["teraflops"] * 1e12 / work)
 
 
-def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, Spread, Cut]:
+def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, ParallelConfig, StageAssignment]:
     """Return a row's configuration. The authors enabled sequence parallelism only with selective recomputation."""
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 2048)
     micro_batch_count = row["batch"] // row["samples"]
-    spread = Spread(row["tensor"], row["stages"], 1, row["samples"], micro_batch_count, recompute == "selective")
-    return model, spread, Cut.even(model, row["stages"], recompute, row["runs"])
+    parallel = ParallelConfig(
+        row["tensor"], row["stages"], 1, row["samples"], micro_batch_count, recompute == "selective"
+    )
+    return model, parallel, StageAssignment.even(model, row["stages"], recompute, row["runs"])
 
 
-def _piped(row: dict[str, Any], micro_batch_count: int, runs: int) -> tuple[Transformer, Spread, Cut]:
+def _piped(
+    row: dict[str, Any], micro_batch_count: int, runs: int
+) -> tuple[Transformer, ParallelConfig, StageAssignment]:
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 1024)
     stages = row["stages"]
     each = (row["layers"] + 2) // row["stages"]
     layers = (each - 1, *(each,) * (stages - 2), each - 1)
-    return model, Spread(1, stages, 1, row["samples"], micro_batch_count), Cut(layers, ("none",) * stages, runs)
+    return (
+        model,
+        ParallelConfig(1, stages, 1, row["samples"], micro_batch_count),
+        StageAssignment(layers, ("none",) * stages, runs),
+    )
 
 
 def _scheduled(row: dict[str, Any], name: str, cluster: ClusterSpec) -> float:
@@ -106,9 +116,11 @@ def peaks() -> Factors:
     computed = list[float]()
     for row in rows("recomputation"):
         for recompute in ("none", "selective"):
-            model, of, cut = recomputed(row, recompute)
-            bytes_kept = count_in_flight(of, 0, cut.runs) * cut.layers[0] * activation_bytes(model, of, recompute)
+            model, of, assignment = recomputed(row, recompute)
+            bytes_kept = (
+                count_in_flight(of, 0, assignment.runs) * assignment.layers[0] * activation_bytes(model, of, recompute)
+            )
             computed.append(bytes_kept / GIB / row[f"kept_{recompute}"])
-        weights = count_parameters(model, of, 0, cut.layers[0]) - model.table / of.tensor
+        weights = count_parameters(model, of, 0, assignment.layers[0]) - model.table / of.tensor
         computed.append(STATE * weights / GIB / row["state"])
     return {"memory, measured peaks": measured, "memory, computed by the authors": computed}

@@ -9,14 +9,14 @@ from scipy.optimize import least_squares
 from benchmarks.studies.planner.papers import PUBLIC, WORDS
 from service.planning.accelerators import ClusterSpec, Efficiency, step_seconds
 from service.planning.devices import devices
+from service.planning.parallel_config import ParallelConfig, StageAssignment
 from service.planning.plan import REACHED
-from service.planning.spread import Cut, Spread
 from service.planning.transformer import Transformer
 
 NETWORK = 100e9
 """Network bandwidth per node, in bytes per second (800 Gbit/s)."""
 GPT3 = Transformer(layers=96, hidden=12288, heads=96, words=WORDS, length=2048)
-Measured = tuple[Transformer, Spread, float]
+Measured = tuple[Transformer, ParallelConfig, float]
 """A model, its parallelism configuration, and the measured step time in seconds."""
 
 
@@ -36,16 +36,16 @@ def _measured(row: dict[str, str]) -> Measured:
     layers, hidden, heads, length = (int(row[name]) for name in names)
     tensor, copies, stages = (int(row[f"{kind} parallelism"]) for kind in ("tensor", "data", "pipeline"))
     samples = int(row["micro batch"])
-    spread = Spread(tensor, stages, copies, samples, int(row["global batch"]) // copies // samples)
-    return Transformer(layers, hidden, heads, WORDS, length), spread, float(row["iteration time (ms)"]) / 1000
+    parallel = ParallelConfig(tensor, stages, copies, samples, int(row["global batch"]) // copies // samples)
+    return Transformer(layers, hidden, heads, WORDS, length), parallel, float(row["iteration time (ms)"]) / 1000
 
 
 def errors(rows: Sequence[Measured], reached: Efficiency) -> list[float]:
     """Return the ratio of predicted to measured step time for each row."""
     cluster = on_a100(reached)
     return [
-        step_seconds(model, spread, Cut.even(model, spread.stages, "full"), cluster) / seconds
-        for model, spread, seconds in rows
+        step_seconds(model, parallel, StageAssignment.even(model, parallel.stages, "full"), cluster) / seconds
+        for model, parallel, seconds in rows
     ]
 
 

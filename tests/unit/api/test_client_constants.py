@@ -15,8 +15,8 @@ from api.responses import TERMINAL_PHASES, Phase
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state import job
 from service.planning.devices import devices
+from service.planning.parallel_config import RECOMPUTE
 from service.planning.plan import SEARCHES
-from service.planning.spread import RECOMPUTE
 from service.settings import ROOT
 from workers.common.jobfolder.aliases import LAYOUT_FIELDS
 from workers.common.spec.model import PRIORITIES, Layout

@@ -22,7 +22,7 @@ from service.control.state.job import Phase
 from service.errors import StorageMismatch
 from service.install import launch_home
 from service.install.allocation import Allocation
-from service.install.launch_progress import Progress, explain_futility, load_progress, update_progress
+from service.install.launch_progress import LaunchProgress, explain_futility, load_progress, update_progress
 from service.install.local_folder import creating_local_folder
 from service.settings import Settings
 from service.store import tables
@@ -60,7 +60,7 @@ def resumed(reached, *, has_saved=True):
 
 def judge(allocations, *, is_opaque=False, last_runs=None):
     """Return each allocation's verdict. By default, the job runs in all of them."""
-    progress = Progress("job")
+    progress = LaunchProgress("job")
     verdicts = []
     for last_run, (is_time_limit, continuation) in zip(last_runs or count(1), allocations, strict=False):
         progress = replace(progress, idle_allocations=progress.idle_allocations + 1)
@@ -323,7 +323,7 @@ def test_a_head_that_has_lost_its_home_kills_its_service(home):
         node = Node(settings, Allocation(), home, StopRequest(None), supervisor)
         assert muster("edit", "mine", "--note", "x")[0] == 0
         with pytest.raises(StorageMismatch):
-            launch_head._require_own_home(launch_head.Head(node, settings, "mine", Progress()))
+            launch_head._require_own_home(launch_head.Head(node, settings, "mine", LaunchProgress()))
         assert supervisor.poll() == -9
 
 
@@ -443,7 +443,7 @@ def test_a_rerun_is_given_up_only_after_a_whole_allocation(home, is_first_job, c
     continuation = replace(rerun(251, False), remedy=Reason.of("remedy_force_resume"))
     with launch_home.loading_home(home) as settings:
         node = Node(settings, Allocation(), home, StopRequest(0))
-        head = launch_head.Head(node, settings, "mine", Progress(), is_first_job=is_first_job)
+        head = launch_head.Head(node, settings, "mine", LaunchProgress(), is_first_job=is_first_job)
         found, text = launch_head._choose_outcome(head, continuation)
     assert (found, has_code(text, "launch_needs_new_home")) == (code, True), text
 

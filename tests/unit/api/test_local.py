@@ -15,7 +15,7 @@ from api.cli.shell import app
 from workers.common.local_spec import LocalFailed
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Failure, RankReport, Result
-from workers.local import LocalResult, Progress, _raise_failures
+from workers.local import LocalResult, ProgressPrinter, _raise_failures
 
 JOB = "name: x\nprogram: program:build\nshard_batch: 4\nsteps: 3\n"
 LEFT = Result(3, 12, {"eval_accuracy": 0.97}, "ab" * 32, "", 1)
@@ -71,7 +71,7 @@ def test_failure_is_printed_as_json_with_its_code(tmp_path, monkeypatch):
 
 def test_unchanged_progress_is_printed_once(monkeypatch, capsys):
     monkeypatch.setattr("workers.local.time", SimpleNamespace(monotonic=count(step=2).__next__))
-    progress = Progress()
+    progress = ProgressPrinter()
     for step in (1, 1, 1, 2):
         progress.show(RankReport(state="training", step=step, steps_total=2))
     assert capsys.readouterr().err.splitlines() == ["training  step 1/2", "training  step 2/2"]

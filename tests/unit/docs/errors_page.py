@@ -144,7 +144,7 @@ NESTED = {
         "heard_resume_(moved_directory|unrestorable|shared_with_dataset|random_operator|synchronized_dataset)"
         " heard_resume_(independent_ranks|inspection_failed)"
     ),
-    "heard_skipped.why": "heard_size heard_unreadable missing_piece other_checksum",
+    "heard_skipped.why": "heard_size header_too_large heard_unreadable missing_piece other_checksum",
     "heard_unsaved.why": "frozen_file_corrupt",
     "held.holders": "holds holds_pinned gives_back pause_frees more_hold",
     "host_gone.why": "node_gone rank_gone node_unresponsive processes_unkillable",

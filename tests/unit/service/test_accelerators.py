@@ -14,8 +14,8 @@ from benchmarks.studies.planner.vtrain import GPT3, errors, fitted, on_a100, rea
 from service.planning.accelerators import step_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
+from service.planning.parallel_config import STATE, ParallelConfig, StageAssignment, count_parameters, memory, needs
 from service.planning.plan import REACHED, USABLE_MEMORY_SHARE, plans, stages_of
-from service.planning.spread import STATE, Cut, Spread, count_parameters, memory, needs
 from service.planning.transformer import Transformer
 
 CONFIG = {"model_type": "gpt2", "n_layer": 96, "n_embd": 12288, "n_head": 96, "vocab_size": 51200, "n_positions": 2048}
@@ -50,7 +50,7 @@ def test_parameter_counts_match_published_values(config: dict[str, object], publ
 def test_gpt3_has_700_gigabytes_of_weights_in_single_precision_and_350_in_half() -> None:
     """175 billion parameters: Brown et al., Language Models are Few-Shot Learners, arXiv 2005.14165, table 2.1."""
     model = parse_config(CONFIG | {"vocab_size": 50257}).model
-    half = needs(model, Spread(1, 1, 1, 1, 1), Cut.even(model, 1, "none")).weights
+    half = needs(model, ParallelConfig(1, 1, 1, 1, 1), StageAssignment.even(model, 1, "none")).weights
     assert (4 * model.weights / 1e9, half / 1e9) == (pytest.approx(700, rel=0.005), pytest.approx(350, rel=0.005))
 
 
@@ -73,7 +73,7 @@ def test_weight_and_optimizer_memory_match_published_values(
 ) -> None:
     """Korthikanti et al., Reducing Activation Recomputation in Large Transformer Models, arXiv 2205.05198, figure 1."""
     model = Transformer(layers, hidden, 64, 0, 2048)
-    found = STATE * count_parameters(model, Spread(tensor, stages, 1, 1, 1), 0, layers // stages) / GIB
+    found = STATE * count_parameters(model, ParallelConfig(tensor, stages, 1, 1, 1), 0, layers // stages) / GIB
     assert found == pytest.approx(published, rel=0.05)
 
 
@@ -98,35 +98,41 @@ def test_layouts_published_as_too_large_do_not_fit(row: dict[str, float]) -> Non
 
 def test_the_layout_chosen_for_gpt3_is_among_the_best_measured() -> None:
     times = {(of.tensor, of.stages, of.samples): seconds for model, of, seconds in read("multi") if model == GPT3}
-    planned = [plan.spread for plan in plans(GPT3, on_a100(), 512, 1536, ways=("full",)) if plan.fits]
+    planned = [plan.parallel for plan in plans(GPT3, on_a100(), 512, 1536, ways=("full",)) if plan.fits]
     measured = [key for of in planned if (key := (of.tensor, of.stages, of.samples)) in times]
     assert times[measured[0]] <= 1.03 * min(times.values())
 
 
 def test_step_time_matches_the_stage_times() -> None:
-    of = Spread(8, 16, 4, 2, 192, sequence=True)
+    of = ParallelConfig(8, 16, 4, 2, 192, sequence=True)
     for runs in (1, 3):
         stages = stages_of(GPT3, of, on_a100(), ("selective",), runs)
-        cut = Cut.even(GPT3, of.stages, "selective", runs)
-        assert stages.step(stages.deal(cut.layers)) == pytest.approx(step_seconds(GPT3, of, cut, on_a100()))
+        assignment = StageAssignment.even(GPT3, of.stages, "selective", runs)
+        assert stages.step(stages.deal(assignment.layers)) == pytest.approx(
+            step_seconds(GPT3, of, assignment, on_a100())
+        )
 
 
 @pytest.mark.slow
 def test_stage_recomputes_only_if_memory_requires_it() -> None:
     """Earlier stages keep more micro-batches in flight than later ones."""
-    plan = next(plan for plan in plans(GPT3, on_a100(), 512, 1536) if len(set(plan.cut.recompute)) > 1)
-    needed = [("none", "selective", "full").index(each) for each in plan.cut.recompute]
+    plan = next(plan for plan in plans(GPT3, on_a100(), 512, 1536) if len(set(plan.assignment.recompute)) > 1)
+    needed = [("none", "selective", "full").index(each) for each in plan.assignment.recompute]
     assert needed == sorted(needed, reverse=True)
 
 
 def test_an_npu_recomputes_when_its_workspace_would_not_fit() -> None:
     model = Transformer(layers=4, hidden=1024, heads=8, words=100, length=4096, flash=True)
-    needed = memory(model, Spread(1, 1, 1, 1, 1), Cut.even(model, 1, "none"))
+    needed = memory(model, ParallelConfig(1, 1, 1, 1, 1), StageAssignment.even(model, 1, "none"))
     found = {}
     for name in "A100", "910B":
         device = replace(devices()[name], memory=(needed + 100e6) / USABLE_MEMORY_SHARE)
         [plan] = plans(model, replace(on_a100(), device=device), 1, 1, ways=("none", "full"))
-        found[name] = plan.fits, plan.cut.recompute, plan.needs.total - memory(model, plan.spread, plan.cut)
+        found[name] = (
+            plan.fits,
+            plan.assignment.recompute,
+            plan.needs.total - memory(model, plan.parallel, plan.assignment),
+        )
     workspace = pytest.approx(211e6, rel=0.01)
     assert found == {"A100": (True, ("none",), 0), "910B": (True, ("full",), workspace)}
 

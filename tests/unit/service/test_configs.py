@@ -11,12 +11,18 @@ from service.planning.accelerators import ClusterSpec, layer_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.families import MODEL_TYPES
+from service.planning.parallel_config import (
+    ParallelConfig,
+    activation_bytes,
+    count_cache_bytes,
+    count_parameters,
+    enumerate_configs,
+)
 from service.planning.plan import REACHED
-from service.planning.spread import Spread, activation_bytes, count_cache_bytes, count_parameters, spreads
 from tests.unit.service.parameter_counts import FIXTURE
 
 REFERENCES = [json.loads(line) for line in FIXTURE.read_text().splitlines()]
-SPREAD = Spread(tensor=2, stages=1, copies=1, samples=16, micro_batch_count=1)
+PARALLEL = ParallelConfig(tensor=2, stages=1, copies=1, samples=16, micro_batch_count=1)
 LLAMA = {"model_type": "llama"}
 DEEPSEEK_V3 = {"model_type": "deepseek_v3", "max_position_embeddings": 163840, "num_nextn_predict_layers": 1}
 DEEPSEEK_V3 |= {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
@@ -122,16 +128,16 @@ def test_experts_cost_memory_by_their_number_and_time_by_the_active_ones(tmp_pat
     changes = {}, {"num_experts": 256}, {"num_experts_per_tok": 16}
     base, more, busier = (replace(parse_config(config, change, 2048).model, flash=True) for change in changes)
     assert measure_layer(more) < 1.1 * measure_layer(base) < 0.9 * measure_layer(busier)
-    added = count_parameters(more, SPREAD, 0, 1) - count_parameters(base, SPREAD, 0, 1)
-    assert added == pytest.approx(128 / SPREAD.tensor * 3 * 2048 * 768, rel=1e-3)
-    assert {item.tensor for item in spreads(parse_config(config, {"num_experts": 10}).model, 4, 4)} == {1, 2}
+    added = count_parameters(more, PARALLEL, 0, 1) - count_parameters(base, PARALLEL, 0, 1)
+    assert added == pytest.approx(128 / PARALLEL.tensor * 3 * 2048 * 768, rel=1e-3)
+    assert {item.tensor for item in enumerate_configs(parse_config(config, {"num_experts": 10}).model, 4, 4)} == {1, 2}
 
 
 def test_linear_attention_is_linear_in_the_sequence_length():
     config = {"model_type": "qwen3_5_text", "layer_types": ["linear_attention"] * 32}
     for overrides, growth in (({}, 2), ({"full_attention_interval": 1}, 4)):
         short, long = (parse_config(config, overrides, length).model for length in (2**19, 2**20))
-        for measure in (measure_layer, lambda model: activation_bytes(model, SPREAD, "none")):
+        for measure in (measure_layer, lambda model: activation_bytes(model, PARALLEL, "none")):
             assert measure(long) / measure(short) == pytest.approx(growth, rel=0.05)
 
 
@@ -142,8 +148,8 @@ def test_a_rank_holds_its_heads_and_experts_but_all_down_projections_and_routers
     experts = 257 * 3 * 7168 * 2048
     assert model.count_held(64) == pytest.approx(replicated + (heads + experts) / 64, rel=1e-5)
     assert model.count_held(256) == pytest.approx(replicated + heads + experts / 256, rel=1e-5)
-    assert max(item.tensor for item in spreads(model, 512, 1)) == 256
-    saved = [activation_bytes(model, replace(SPREAD, tensor=tensor), "selective") for tensor in (8, 64)]
+    assert max(item.tensor for item in enumerate_configs(model, 512, 1)) == 256
+    saved = [activation_bytes(model, replace(PARALLEL, tensor=tensor), "selective") for tensor in (8, 64)]
     assert saved[1] > 0.9 * saved[0], "every rank has rows for all of a token's experts"
 
 
@@ -202,7 +208,7 @@ def test_the_plan_names_only_the_limitations_that_apply(tmp_path, config, option
 
 
 def measure_layer(model):
-    return layer_seconds(model, SPREAD, "none", ClusterSpec(devices()["A100"], 1e10, REACHED))
+    return layer_seconds(model, PARALLEL, "none", ClusterSpec(devices()["A100"], 1e10, REACHED))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -13,9 +13,15 @@ from service.planning.assumptions import LAYER_LAUNCH_SECONDS
 from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.host_path import HcclPath, HostPath
-from service.planning.plan import REACHED, USABLE_MEMORY_SHARE, count_buffers, plan_spreads, plans
+from service.planning.parallel_config import (
+    ParallelConfig,
+    StageAssignment,
+    count_parameters,
+    enumerate_configs,
+    list_sharded_configs,
+)
+from service.planning.plan import REACHED, USABLE_MEMORY_SHARE, count_buffers, plan_configs, plans
 from service.planning.search import dynamic
-from service.planning.spread import Cut, Spread, count_parameters, shard_spread, spreads
 from service.planning.topology import Topology
 from service.planning.transformer import Transformer
 from workers.common.wire.costs import Link
@@ -57,7 +63,7 @@ def test_activations_cross_pcie_twice():
 
 @pytest.mark.parametrize("samples", [1, 16], ids=["partly hidden", "hidden"])
 def test_gradients_cross_once_per_step_and_overlap_with_the_last_backward_pass(samples):
-    of = Spread(1, 4, 2, samples, 4)
+    of = ParallelConfig(1, 4, 2, samples, 4)
     weights = count_parameters(LLAMA, of, 0, 8)
     backward = 8 * 2 / 3 * layer_seconds(LLAMA, of, "none", CLUSTER)
     layers, embedding = (4 * count / GB * (1 / 20 + 1 / 8) for count in (8 * LLAMA.of_layer, LLAMA.table))
@@ -70,10 +76,10 @@ def test_gradients_cross_once_per_step_and_overlap_with_the_last_backward_pass(s
 
 
 def test_moving_layers_off_the_first_stage_does_not_hide_their_gradients():
-    of = Spread(1, 4, 2, 1, 8)
-    uneven, even = (Cut(layers, ("none",) * 4) for layers in ((1, 10, 11, 10), (8, 8, 8, 8)))
+    of = ParallelConfig(1, 4, 2, 1, 8)
+    uneven, even = (StageAssignment(layers, ("none",) * 4) for layers in ((1, 10, 11, 10), (8, 8, 8, 8)))
     assert step_seconds(LLAMA, of, uneven, CLUSTER) > step_seconds(LLAMA, of, even, CLUSTER)
-    best = next(plan for plan in plans(LLAMA, CLUSTER, 8, 16, ways=("none",)) if plan.spread == of)
+    best = next(plan for plan in plans(LLAMA, CLUSTER, 8, 16, ways=("none",)) if plan.parallel == of)
     assert best.seconds <= step_seconds(LLAMA, of, even, CLUSTER)
 
 
@@ -116,25 +122,29 @@ def test_layouts_are_ordered_by_the_chosen_transport(plan):
 )
 def test_the_reduction_trees_gradient_buffers_are_counted(host, full, after_loss):
     """Before its 128th micro-batch, a replica has sums of 64 to 1."""
-    spread = Spread(8, 4, 8, 1, 128)
+    parallel = ParallelConfig(8, 4, 8, 1, 128)
     cluster = replace(CLUSTER, host=host)
-    assert [count_buffers(LLAMA, spread, cluster, lost) for lost in (0, 1)] == [full, after_loss]
-    [found] = plan_spreads(LLAMA, cluster, [spread], dynamic, ("none",))
+    assert [count_buffers(LLAMA, parallel, cluster, lost) for lost in (0, 1)] == [full, after_loss]
+    [found] = plan_configs(LLAMA, cluster, [parallel], dynamic, ("none",))
     assert found.needs.gradients == pytest.approx(full * 2 * found.needs.weights)
     assert (found.needs.rest > GB) == isinstance(host, HcclPath), "staging and communicators"
 
 
 @pytest.mark.parametrize(
-    ("spread", "measured"),
-    [(Spread(1, 1, 2, 1, 8), 31.5), (Spread(1, 1, 2, 1, 4, weights=2), 18.0), (Spread(1, 2, 1, 1, 8), 18.6)],
+    ("parallel", "measured"),
+    [
+        (ParallelConfig(1, 1, 2, 1, 8), 31.5),
+        (ParallelConfig(1, 1, 2, 1, 4, weights=2), 18.0),
+        (ParallelConfig(1, 2, 1, 1, 8), 18.6),
+    ],
     ids=["replicas", "weights", "stages"],
 )
-def test_the_planned_memory_is_near_the_emulators_peak(spread, measured):
+def test_the_planned_memory_is_near_the_emulators_peak(parallel, measured):
     """The peaks are from `python -m benchmarks.studies.reduction --only memory`."""
     config = COMMON | QWEN3.config | {"num_hidden_layers": 4, "vocab_size": 32000}
     model = replace(parse_config(config, length=2048).model, flash=True)
     cluster = replace(CLUSTER, device=devices()["910B"], host=HcclPath())
-    [found] = plan_spreads(model, cluster, [spread], dynamic, ("none",))
+    [found] = plan_configs(model, cluster, [parallel], dynamic, ("none",))
     assert found.needs.total == pytest.approx(measured * 1e9, rel=0.15)
 
 
@@ -148,12 +158,14 @@ def test_a_layout_that_would_not_fit_after_the_loss_of_a_replica_is_named(plan):
 
 
 def test_weight_sharding_fits_a_model_that_data_parallelism_does_not():
-    spread = Spread(1, 1, 8, 1, 2)
-    found = plan_spreads(LLAMA, replace(CLUSTER, host=HcclPath()), shard_spread(spread, 8), dynamic, ("full",))
+    parallel = ParallelConfig(1, 1, 8, 1, 2)
+    found = plan_configs(
+        LLAMA, replace(CLUSTER, host=HcclPath()), list_sharded_configs(parallel, 8), dynamic, ("full",)
+    )
     sharded, plain = found
-    assert [(plan.spread.weights, plan.fits) for plan in found] == [(8, True), (1, False)]
+    assert [(plan.parallel.weights, plan.fits) for plan in found] == [(8, True), (1, False)]
     assert sharded.needs.optimizer == pytest.approx(plain.needs.optimizer / 8)
-    assert step_seconds(LLAMA, sharded.spread, sharded.cut, CLUSTER) > 5 * sharded.seconds, "through the host"
+    assert step_seconds(LLAMA, sharded.parallel, sharded.assignment, CLUSTER) > 5 * sharded.seconds, "through the host"
 
 
 @pytest.mark.parametrize("option", ["--host=pci=1", "--host=pcie=0", "--host=copy=nan", "--host=pcie", "--transport=x"])
@@ -165,6 +177,6 @@ def test_invalid_transport_options_are_refused(plan, option):
 
 def test_short_micro_batches_on_npus_take_the_measured_host_time():
     short = replace(LLAMA, length=16)
-    spread = next(iter(spreads(short, 1, 1)))
-    assert layer_seconds(short, spread, "full", CLUSTER) == pytest.approx(LAYER_LAUNCH_SECONDS, rel=0.05)
-    assert layer_seconds(short, spread, "full", replace(CLUSTER, host=None)) == pytest.approx(REACHED.floor, rel=0.2)
+    parallel = next(iter(enumerate_configs(short, 1, 1)))
+    assert layer_seconds(short, parallel, "full", CLUSTER) == pytest.approx(LAYER_LAUNCH_SECONDS, rel=0.05)
+    assert layer_seconds(short, parallel, "full", replace(CLUSTER, host=None)) == pytest.approx(REACHED.floor, rel=0.2)

@@ -114,7 +114,8 @@ def test_a_rank_inherits_only_what_is_listed() -> None:
     assert made["PATH"] == "/bin"
     assert made["CUDA_VISIBLE_DEVICES"] == ""
     assert made[MARK] == "j-h1"
-    assert environment({"MUSTER_ROAD": "copied"}, {}, "j-h1")["MUSTER_ROAD"] == "copied"
+    for name in ("MUSTER_TRANSFER_MODE", "MUSTER_ROAD"):
+        assert environment({name: "copied"}, {}, "j-h1")[name] == "copied"
     assert environment({"MUSTER_KERNEL_TARGET": "avx2"}, {}, "j-h1")["MUSTER_KERNEL_TARGET"] == "avx2"
     assert not {"MUSTER_TOKEN", "AWS_SECRET", "RAY_AUTH_TOKEN"} & set(made)
 

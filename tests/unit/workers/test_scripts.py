@@ -9,41 +9,44 @@ import pytest
 
 from workers.numerics.epochs import Place, convert_place
 from workers.script.agreement import NOTHING, Agreement, RankRequest, agree_on_reason, find_replicated
-from workers.script.log_parsing import Counter, Epochs, Progress, parse_progress
+from workers.script.log_parsing import Counter, Epochs, LoggedProgress, parse_progress
 
 
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("epoch: 4 step: 10, loss is 1.70", Progress(1.7, 4, 10)),
-        ("epoch: 9, step: 0, loss is 1.56", Progress(1.56, 9, 0)),
-        ("INFO - Epoch: [1/2], batch: [3/10], loss: 2.31, lr: 0.001", Progress(2.31, 1, 3, 10)),
-        ("{ Epoch:[  3/  3], step:[   10/   10], loss:[4.534/4.531], per_step_time: 52ms", Progress(4.534, 3, 10, 10)),
-        ("Epoch 3: loss=5e-2", Progress(0.05, 3)),
-        ("epoch: 3, train_loss: 0.5, val_loss: 0.6", Progress(0.5, 3)),
-        ("Epoch 3, Loss: 0.5, Test Acc: 0.9", Progress(0.5, 3)),
+        ("epoch: 4 step: 10, loss is 1.70", LoggedProgress(1.7, 4, 10)),
+        ("epoch: 9, step: 0, loss is 1.56", LoggedProgress(1.56, 9, 0)),
+        ("INFO - Epoch: [1/2], batch: [3/10], loss: 2.31, lr: 0.001", LoggedProgress(2.31, 1, 3, 10)),
+        (
+            "{ Epoch:[  3/  3], step:[   10/   10], loss:[4.534/4.531], per_step_time: 52ms",
+            LoggedProgress(4.534, 3, 10, 10),
+        ),
+        ("Epoch 3: loss=5e-2", LoggedProgress(0.05, 3)),
+        ("epoch: 3, train_loss: 0.5, val_loss: 0.6", LoggedProgress(0.5, 3)),
+        ("Epoch 3, Loss: 0.5, Test Acc: 0.9", LoggedProgress(0.5, 3)),
         ("Test: epoch 3, loss 0.4", None),
         ("loss: 0.4", None),
         ("epoch 3, val loss 0.4", None),
         ("epoch 3 begins", None),
     ],
 )
-def test_common_log_lines_are_parsed(line: str, expected: Progress | None) -> None:
+def test_common_log_lines_are_parsed(line: str, expected: LoggedProgress | None) -> None:
     assert parse_progress(line) == expected
 
 
 def test_steps_accumulate_across_epochs_and_attempts() -> None:
     first = Counter()
-    lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4, 8)]
+    lines = [LoggedProgress(1.0, epoch, step) for epoch in range(3) for step in (0, 4, 8)]
     assert [first.count(line) for line in lines] == [1, 5, 9, 13, 17, 21, 25, 29, 33]
-    assert Counter(first.epochs).count(Progress(1.0, 2, 0)) == 25
-    assert Counter().count(Progress(1.0, 3, 2, 10)) == 22
-    assert Counter(Epochs(1, 1)).count(Progress(1.0, 7)) == 7
+    assert Counter(first.epochs).count(LoggedProgress(1.0, 2, 0)) == 25
+    assert Counter().count(LoggedProgress(1.0, 3, 2, 10)) == 22
+    assert Counter(Epochs(1, 1)).count(LoggedProgress(1.0, 7)) == 7
 
 
 def test_global_step_number_is_used_as_is() -> None:
     first = Counter(ranks=2)
-    lines = [Progress(1.0, epoch, step) for epoch, step in ((1, 100), (1, 200), (2, 300), (2, 400), (3, 500))]
+    lines = [LoggedProgress(1.0, epoch, step) for epoch, step in ((1, 100), (1, 200), (2, 300), (2, 400), (3, 500))]
     assert [first.count(line) for line in lines] == [100, 200, 300, 400, 500]
     for ranks in (2, 3):
         later = Counter(first.epochs, ranks)
@@ -53,13 +56,15 @@ def test_global_step_number_is_used_as_is() -> None:
 def test_inferred_steps_never_decrease() -> None:
     """Models a loop that prints every 1000th global step by its index within epochs of 700 steps."""
     counter = Counter()
-    found = [counter.count(Progress(1.0, epoch, step)) for epoch, step in ((2, 300), (3, 600), (5, 200), (6, 500))]
+    found = [
+        counter.count(LoggedProgress(1.0, epoch, step)) for epoch, step in ((2, 300), (3, 600), (5, 200), (6, 500))
+    ]
     assert found == sorted(set(found))
 
 
 def test_epochs_may_count_from_zero_if_lines_have_steps() -> None:
     counter = Counter()
-    assert [counter.count(Progress(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
+    assert [counter.count(LoggedProgress(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
         5,
         10,
         15,
@@ -71,14 +76,14 @@ def test_epochs_may_count_from_zero_if_lines_have_steps() -> None:
 
 def test_steps_stay_unique_when_rescaling_lengthens_epochs() -> None:
     two = Counter(ranks=2)
-    lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4)]
+    lines = [LoggedProgress(1.0, epoch, step) for epoch in range(3) for step in (0, 4)]
     assert [two.count(line) for line in lines] == [1, 5, 9, 13, 17, 21]
     one = Counter(two.epochs, 1)
-    lines = [Progress(1.0, epoch, step) for epoch in (2, 3) for step in (0, 4, 8, 12)]
+    lines = [LoggedProgress(1.0, epoch, step) for epoch in (2, 3) for step in (0, 4, 8, 12)]
     assert [one.count(line) for line in lines] == [17, 21, 25, 29, 33, 37, 41, 45]
-    assert Counter(one.epochs, 1).count(Progress(1.0, 4, 0)) == 49, "an attempt with as many goes on counting"
+    assert Counter(one.epochs, 1).count(LoggedProgress(1.0, 4, 0)) == 49, "an attempt with as many goes on counting"
     four = Counter(one.epochs, 4)
-    assert [four.count(Progress(1.0, epoch, 1, 4)) for epoch in (4, 5, 6)] == [49, 53, 57], "lines name the steps"
+    assert [four.count(LoggedProgress(1.0, epoch, 1, 4)) for epoch in (4, 5, 6)] == [49, 53, 57], "lines name the steps"
 
 
 def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[Any]:

@@ -175,7 +175,7 @@ def _read_header(storage: Storage, key: str) -> dict[str, StoredTensor]:
     prefix = bytearray(PREFIX_BYTES)
     storage.read_into(key, 0, memoryview(prefix))
     if (size := int.from_bytes(prefix, "little")) > MAX_HEADER_BYTES:
-        raise CorruptFile(Reason.of("heard_size", found=size, wanted=MAX_HEADER_BYTES))
+        raise CorruptFile(Reason.of("header_too_large", size=size, most=MAX_HEADER_BYTES))
     text = bytearray(size)
     storage.read_into(key, PREFIX_BYTES, memoryview(text))
     found = {}

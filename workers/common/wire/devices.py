@@ -24,6 +24,10 @@ DEVICE_VARIABLE = "MUSTER_DEVICE"
 """The device kind in the environment of a rank that has an accelerator."""
 SIMULATION_VARIABLE = "MUSTER_SIMULATE_DEVICES"
 """If a node sets this to 1, its CPU stands in for its accelerators, with their process model and transfer mode."""
+TRANSFER_MODE_VARIABLE = "MUSTER_TRANSFER_MODE"
+"""A node or a spec may set this to `copied`, which forces the copying mode on CPUs."""
+TRANSFER_MODE_VARIABLES = (TRANSFER_MODE_VARIABLE, "MUSTER_ROAD")
+"""The second is its name up to release 0.6.0, which older hosts and stored specs still set."""
 KERNEL_TARGET_VARIABLE = "MUSTER_KERNEL_TARGET"
 """A node or a spec may set this to one of KERNEL_TARGETS, which the CPU kernels then use instead of the fastest."""
 KERNEL_TARGETS = ("avx512", "avx2", "x86_64", "aarch64")

@@ -24,6 +24,7 @@ import numpy as np
 import xxhash
 from mindspore import Tensor, mint, ops
 
+from workers.common.wire.devices import TRANSFER_MODE_VARIABLES
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.pinned import MAX_PINNED_BYTES, PinnedBuffer, create_pinned_buffer
@@ -34,8 +35,6 @@ from workers.numerics.state import Array
 
 log = logging.getLogger(__name__)
 
-CHOICE = "MUSTER_ROAD"
-"""Set to `copied` to force the copying mode on CPUs."""
 MAX_QUEUED_BYTES = 1 << 18
 """Without pinned memory, an upload up to this size is left to MindSpore's dispatch queue."""
 MAX_STAGED_BYTES = 1 << 24
@@ -180,8 +179,8 @@ Value: TypeAlias = Array | DeviceArray
 
 
 def select_transfer_mode() -> None:
-    """Select the copying mode on accelerators, or if CHOICE asks for it."""
-    set_copying(not is_cpu_target() or os.environ.get(CHOICE) == "copied")
+    """Select the copying mode on accelerators, or if the environment asks for it."""
+    set_copying(not is_cpu_target() or "copied" in map(os.environ.get, TRANSFER_MODE_VARIABLES))
 
 
 def set_copying(is_copying: bool) -> None:

@@ -19,7 +19,7 @@ from workers.collectives.transport import Communicator, Exchange, Parts
 from workers.compute.device.arrays import DeviceArray, Value, make_empty
 from workers.compute.transport.sums import view_range
 from workers.numerics.reduction import Subtree, combine_below
-from workers.numerics.rounds import Level, Piece, RoundTransfers
+from workers.numerics.rounds import BucketRange, Level, RoundTransfers
 
 ROUND_ELEMENTS = 1 << 26
 """The most partial sums that a rank adds in a round, which take 256 MiB of staging memory in float32."""
@@ -146,10 +146,10 @@ class DeviceAllReduce:
             receives[reducer].append(self._view_total(piece))
         self._start(sends, receives, transfers.max_shared)
 
-    def _view_sums(self, piece: Piece) -> BucketSums:
+    def _view_sums(self, piece: BucketRange) -> BucketSums:
         return {node: view_range(item, piece.begin, piece.end) for node, item in self._sums[piece.bucket].items()}
 
-    def _view_total(self, piece: Piece) -> DeviceArray:
+    def _view_total(self, piece: BucketRange) -> DeviceArray:
         bucket = piece.bucket
         if bucket not in self._totals:
             first = next(iter(self._sums[bucket].values()), None)

@@ -25,7 +25,7 @@ ALIGNMENT = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ByteRange:
     """The bytes [begin, end) of a value, and their offset in a chunk."""
 
     value: Value
@@ -61,7 +61,7 @@ class Piece:
         return isinstance(self.value, DeviceArray) and not self.is_whole and get_target() != "Ascend"
 
 
-Chunk = Sequence[Piece]
+Chunk = Sequence[ByteRange]
 
 
 class HostCommunicator:
@@ -136,7 +136,7 @@ class HostCommunicator:
         if chunks:
             self._group.confirm()
 
-    def _upload(self, peer: int, piece: Piece, source: memoryview) -> None:
+    def _upload(self, peer: int, piece: ByteRange, source: memoryview) -> None:
         if not piece.needs_whole_copy:
             target = piece.view_device()
             values = np.frombuffer(source, np.uint8).view(target.dtype).reshape(target.shape)
@@ -149,7 +149,7 @@ class HostCommunicator:
         if piece.end == piece.value.nbytes:
             piece.value[...] = self._whole.pop(key)
 
-    def _find_place(self, peer: int, piece: Piece) -> memoryview:
+    def _find_place(self, peer: int, piece: ByteRange) -> memoryview:
         if isinstance(piece.value, DeviceArray):
             return piece.cut(self._get_buffer(("receive", peer, 0))).data
         return piece.view_host()
@@ -163,14 +163,14 @@ class HostCommunicator:
 
 def _split_chunks(values: Sequence[Value]) -> Iterator[Chunk]:
     """Pack values into chunks. That depends only on their sizes, and splits no element."""
-    chunk: list[Piece] = []
+    chunk: list[ByteRange] = []
     offset = 0
     for value in values:
         size = value.nbytes
         begin = 0
         while begin < size:
             end = min(size, begin + CHUNK_BYTES - offset)
-            chunk.append(Piece(value, begin, end, offset))
+            chunk.append(ByteRange(value, begin, end, offset))
             offset += end - begin + (begin - end) % ALIGNMENT
             begin = end
             if offset == CHUNK_BYTES:

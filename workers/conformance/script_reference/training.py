@@ -106,7 +106,7 @@ class JobRecords:
                 raise Unchecked(Reason.of("conformance_script_other_start", what=name))
 
 
-class Progress:
+class PartialVerdict:
     """The verdict so far. It is published after each step, because the process may be stopped at any time."""
 
     def __init__(self, request: ReferenceRequest, first_step: int, publish: Callable[[Verdict], None]) -> None:
@@ -192,7 +192,7 @@ class Training:
     """The script's training call. `arguments` are those of MindSpore's loop without dataset sink."""
 
     def __init__(
-        self, request: ReferenceRequest, job: JobRecords, group: Group, progress: Progress, guard: CallbackGuard
+        self, request: ReferenceRequest, job: JobRecords, group: Group, progress: PartialVerdict, guard: CallbackGuard
     ) -> None:
         self._request = request
         self._job = job
@@ -350,7 +350,7 @@ LOOPS = plain_loop.get_loops()
 def compare_training(request: ReferenceRequest, publish: Callable[[Verdict], None]) -> None:
     """Run the script, and publish verdicts until the process exits."""
     job = JobRecords(request)
-    progress = Progress(request, job.recording.first_step, publish)
+    progress = PartialVerdict(request, job.recording.first_step, publish)
     folder = _prepare_process(request, is_on_cpu=job.recording.is_on_cpu)
     guard = CallbackGuard()  # afterwards, because the file overlay connects to the storage
     training = Training(request, job, Group(request.work.shards), progress, guard)

@@ -31,7 +31,7 @@ WORKSPACE_BYTES_PER_FEATURE = 288 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class ParallelConfig:
     """A 3D parallelism configuration."""
 
     tensor: int
@@ -49,7 +49,7 @@ class Spread:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class StageAssignment:
     """An assignment of layers to pipeline stages."""
 
     layers: tuple[int, ...]
@@ -66,7 +66,7 @@ class Cut:
         return cls(layers, (recompute,) * stages, runs)
 
 
-def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
+def enumerate_configs(model: Transformer, count: int, batch: int) -> Iterator[ParallelConfig]:
     """Yield the valid configurations for `count` devices and global batch size `batch`."""
     # Each tensor-parallel rank holds whole experts, or else whole heads.
     for tensor in _common_divisors(count, model.experts.count or gcd(model.groups, model.linear.num_key_heads)):
@@ -75,13 +75,13 @@ def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
             copies = count // tensor // stages
             for samples in SIZES:
                 if stages <= model.layers and batch % (copies * samples) == 0:
-                    yield Spread(tensor, stages, copies, samples, batch // copies // samples, sequence)
+                    yield ParallelConfig(tensor, stages, copies, samples, batch // copies // samples, sequence)
 
 
-def shard_spread(spread: Spread, node: int) -> list[Spread]:
+def list_sharded_configs(parallel: ParallelConfig, node: int) -> list[ParallelConfig]:
     """Return a configuration unsharded, with its weights sharded within a node of `node` devices, and over all."""
-    degrees = {1, gcd(spread.copies, max(1, node // spread.tensor)), spread.copies}
-    return [replace(spread, weights=weights) for weights in sorted(degrees)]
+    degrees = {1, gcd(parallel.copies, max(1, node // parallel.tensor)), parallel.copies}
+    return [replace(parallel, weights=weights) for weights in sorted(degrees)]
 
 
 def _common_divisors(one: int, other: int) -> list[int]:
@@ -92,30 +92,30 @@ def _common_divisors(one: int, other: int) -> list[int]:
 _count_held = lru_cache(maxsize=64)(Transformer.count_held)  # the search asks for each stage
 
 
-def count_parameters(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
+def count_parameters(model: Transformer, parallel: ParallelConfig, stage: int, layers: int) -> float:
     """Return the number of parameters whose state a device of a stage holds."""
-    return (_count_held(model, spread.tensor) * layers + _count_tables(model, spread, stage)) / spread.weights
+    return (_count_held(model, parallel.tensor) * layers + _count_tables(model, parallel, stage)) / parallel.weights
 
 
-def count_trained(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
+def count_trained(model: Transformer, parallel: ParallelConfig, stage: int, layers: int) -> float:
     """Return the number of parameters that such a device trains."""
     if model.lora:
-        return model.full_share * model.adapter * layers / spread.tensor / spread.weights
-    return count_parameters(model, spread, stage, layers)
+        return model.full_share * model.adapter * layers / parallel.tensor / parallel.weights
+    return count_parameters(model, parallel, stage, layers)
 
 
-def _count_tables(model: Transformer, spread: Spread, stage: int) -> float:
+def _count_tables(model: Transformer, parallel: ParallelConfig, stage: int) -> float:
     """Return a device's parameters of the embedding and the output head. Predictors also read the embedding."""
-    has_head = stage == spread.stages - 1
+    has_head = stage == parallel.stages - 1
     has_embedding = stage == 0 or (has_head and model.predictors > 0)
     tables = (has_head or has_embedding) if model.tied else has_head + has_embedding
-    return tables * model.table / spread.tensor
+    return tables * model.table / parallel.tensor
 
 
-def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -> float:
+def activation_bytes(model: Transformer, parallel: ParallelConfig, recompute: Recompute) -> float:
     """Return the bytes of activations saved per device, layer and micro-batch."""
-    tokens = spread.samples * model.length
-    sequence_parts = spread.tensor if spread.sequence else 1
+    tokens = parallel.samples * model.length
+    sequence_parts = parallel.tensor if parallel.sequence else 1
     if recompute == "full":
         return 2 * tokens * model.hidden / sequence_parts
     # Replicated: both norms, both block inputs and their dropout masks. The rest is tensor-parallel.
@@ -127,11 +127,14 @@ def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -
         attention += 2 * model.heads * model.latent.value_dim
     if not model.flash and recompute != "selective":  # attention scores per token: softmax and dropout
         attention += 5 * model.heads * model.length
-    mixing = model.full_share * attention * divide_heads(model.groups, spread.tensor)
+    mixing = model.full_share * attention * divide_heads(model.groups, parallel.tensor)
     mixing += (
-        (1 - model.full_share) * 2 * model.linear_activations * divide_heads(model.linear.num_key_heads, spread.tensor)
+        (1 - model.full_share)
+        * 2
+        * model.linear_activations
+        * divide_heads(model.linear.num_key_heads, parallel.tensor)
     )
-    return tokens * (replicated / sequence_parts + mixing + count_feed_forward_bytes(model, spread.tensor))
+    return tokens * (replicated / sequence_parts + mixing + count_feed_forward_bytes(model, parallel.tensor))
 
 
 def count_feed_forward_bytes(model: Transformer, tensor: int) -> float:
@@ -158,25 +161,25 @@ def count_startup_bytes(model: Transformer, parts: int) -> float:
     return (WEIGHT if model.lora else MASTER_WEIGHT + GRADIENT) * model.count_traced(parts)
 
 
-def count_workspace_bytes(model: Transformer, spread: Spread) -> float:
+def count_workspace_bytes(model: Transformer, parallel: ParallelConfig) -> float:
     """Return the largest workspace of an NPU's kernels. Attention's gradient sums its three results in float32."""
     per_token = GRADIENT * (model.head * (model.heads + 2 * model.groups) + 8 * model.heads)
-    sums = spread.samples * model.length * per_token * divide_heads(model.groups, spread.tensor)
+    sums = parallel.samples * model.length * per_token * divide_heads(model.groups, parallel.tensor)
     return sums + WORKSPACE_BYTES + WORKSPACE_BYTES_PER_FEATURE * model.head
 
 
-def count_in_flight(spread: Spread, stage: int, runs: int = 1) -> float:
+def count_in_flight(parallel: ParallelConfig, stage: int, runs: int = 1) -> float:
     """Return a stage's peak number of in-flight micro-batches."""
-    ahead = spread.stages - stage
-    in_flight = ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * spread.stages) / runs
-    return min(spread.micro_batch_count, in_flight)
+    ahead = parallel.stages - stage
+    in_flight = ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * parallel.stages) / runs
+    return min(parallel.micro_batch_count, in_flight)
 
 
-def count_gathered_bytes(model: Transformer, spread: Spread) -> float:
+def count_gathered_bytes(model: Transformer, parallel: ParallelConfig) -> float:
     """Return weight sharding's buffers: two layers or the output head while they are gathered, and their gradients."""
-    if spread.weights == 1:
+    if parallel.weights == 1:
         return 0.0
-    return (1 if model.lora else 2) * WEIGHT * max(2 * model.count_held(spread.tensor), model.table / spread.tensor)
+    return (1 if model.lora else 2) * WEIGHT * max(2 * model.count_held(parallel.tensor), model.table / parallel.tensor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,40 +197,40 @@ GENERIC = Runtime()
 
 
 def build_stage_memory(
-    model: Transformer, spread: Spread, recompute: Recompute, runs: int, runtime: Runtime = GENERIC
+    model: Transformer, parallel: ParallelConfig, recompute: Recompute, runs: int, runtime: Runtime = GENERIC
 ) -> Callable[[int], list[tuple[float, float]]]:
     """Return a function from a stage to a device's fixed bytes and its bytes per layer, in each phase of a step.
 
     The search calls the function often.
     """
-    saved = activation_bytes(model, spread, recompute)
-    recomputed = activation_bytes(model, spread, "none") - saved  # the layer being recomputed
-    backward = recomputed + (count_workspace_bytes(model, spread) if runtime.is_npu else 0.0)
-    all_logits = 6 * (1 + model.predictors) * spread.samples * model.length * model.words / spread.tensor
-    held = model.count_held(spread.tensor)
+    saved = activation_bytes(model, parallel, recompute)
+    recomputed = activation_bytes(model, parallel, "none") - saved  # the layer being recomputed
+    backward = recomputed + (count_workspace_bytes(model, parallel) if runtime.is_npu else 0.0)
+    all_logits = 6 * (1 + model.predictors) * parallel.samples * model.length * model.words / parallel.tensor
+    held = model.count_held(parallel.tensor)
     # A block's gradients exist beside their sums until they are added.
-    unadded = GRADIENT * max(held, model.table / spread.tensor) if runtime.casts_weights else 0.0
+    unadded = GRADIENT * max(held, model.table / parallel.tensor) if runtime.casts_weights else 0.0
     # Each micro-batch in flight keeps its own 16-bit casts of the weights. `weight` counts those of the first.
-    keeps_casts = runtime.casts_weights and spread.weights == 1 and recompute != "full"
+    keeps_casts = runtime.casts_weights and parallel.weights == 1 and recompute != "full"
     casts = WEIGHT * held if keeps_casts else 0.0
-    weight = WEIGHT / spread.weights
+    weight = WEIGHT / parallel.weights
     gradient = GRADIENT * runtime.buffers
-    trained_share = 0.0 if model.lora else 1 / spread.weights
-    trained = count_trained(model, spread, 0, 1) if model.lora else held / spread.weights
+    trained_share = 0.0 if model.lora else 1 / parallel.weights
+    trained = count_trained(model, parallel, 0, 1) if model.lora else held / parallel.weights
     layer_state = weight * held + ADAM * trained
     table_state = weight + ADAM * trained_share
-    cache = count_cache_bytes(model, spread.tensor)
-    gathered = count_gathered_bytes(model, spread)
+    cache = count_cache_bytes(model, parallel.tensor)
+    gathered = count_gathered_bytes(model, parallel)
     # With weight sharding, a rollout gathers the whole stage, and joins trained experts in a second copy.
     copies = 2 if model.experts.layers and not model.lora else 1
-    rollout_gather = copies * WEIGHT if spread.weights > 1 else 0
-    last = spread.stages - 1
+    rollout_gather = copies * WEIGHT if parallel.weights > 1 else 0
+    last = parallel.stages - 1
 
     def count_bytes(stage: int) -> list[tuple[float, float]]:
-        tables = _count_tables(model, spread, stage) if stage in (0, last) else 0.0
+        tables = _count_tables(model, parallel, stage) if stage in (0, last) else 0.0
         temporary = max(backward, all_logits) if stage == last else backward
         fixed = (table_state + gradient * trained_share) * tables + gathered + temporary + unadded
-        in_flight = count_in_flight(spread, stage, runs)
+        in_flight = count_in_flight(parallel, stage, runs)
         phases = [(fixed, layer_state + gradient * trained + in_flight * saved + (in_flight - 1) * casts)]
         if cache:  # removing finished sequences copies one layer's cache at a time
             phases.append(
@@ -238,21 +241,25 @@ def build_stage_memory(
     return count_bytes
 
 
-def needs(model: Transformer, spread: Spread, cut: Cut, runtime: Runtime = GENERIC) -> Needs:
+def needs(
+    model: Transformer, parallel: ParallelConfig, assignment: StageAssignment, runtime: Runtime = GENERIC
+) -> Needs:
     """Return the memory breakdown of the most loaded device."""
-    modes = {mode: build_stage_memory(model, spread, mode, cut.runs, runtime) for mode in set(cut.recompute)}
+    modes = {
+        mode: build_stage_memory(model, parallel, mode, assignment.runs, runtime) for mode in set(assignment.recompute)
+    }
     total, stage = max(
-        (fixed + cut.layers[stage] * per_layer, stage)
-        for stage, mode in enumerate(cut.recompute)
+        (fixed + assignment.layers[stage] * per_layer, stage)
+        for stage, mode in enumerate(assignment.recompute)
         for fixed, per_layer in modes[mode](stage)
     )
-    weights = count_parameters(model, spread, stage, cut.layers[stage])
-    trained = count_trained(model, spread, stage, cut.layers[stage])
+    weights = count_parameters(model, parallel, stage, assignment.layers[stage])
+    trained = count_trained(model, parallel, stage, assignment.layers[stage])
     state = WEIGHT * weights, GRADIENT * runtime.buffers * trained, ADAM * trained
-    gathered = count_gathered_bytes(model, spread)
+    gathered = count_gathered_bytes(model, parallel)
     return Needs(*map(round, (*state, total - sum(state) - gathered, gathered)))
 
 
-def memory(model: Transformer, spread: Spread, cut: Cut) -> int:
+def memory(model: Transformer, parallel: ParallelConfig, assignment: StageAssignment) -> int:
     """Return the peak memory of the most loaded device, in bytes."""
-    return needs(model, spread, cut).total
+    return needs(model, parallel, assignment).total
