@@ -16,9 +16,8 @@ from typing import Any
 
 from workers.common.jobfolder.jobfile import decode_text, read_spec
 from workers.common.jobfolder.names import did_you_mean
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
-Json = dict[str, Any]
 Weights = dict[str, float]
 Sources = dict[str, list[str]]
 

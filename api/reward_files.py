@@ -16,7 +16,7 @@ from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Json, Reason, kinds_in
 from workers.common.rewards import RewardRequest, RewardSource
 from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.settings import Params, name_rewards, split_reward
@@ -24,7 +24,6 @@ from workers.rollouts.rewards.answers import GRADERS
 from workers.rollouts.rewards.child import find_top_package
 from workers.rollouts.rewards.process import RewardProcess
 
-Json = dict[str, Any]
 REWARD_FOLDER = "reward-code"
 """The start of the names of uploads that belong to rewards. So none replaces a file of the recipe or is trained on."""
 MAX_NAME_CHARACTERS = 255

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from workers.common.messages.reason import Reason
-from workers.common.spec.errors import Json, format_errors
+from workers.common.messages.reason import Json, Reason
+from workers.common.spec.errors import format_errors
 
 
 class ServiceError(Exception):

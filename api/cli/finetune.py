@@ -27,9 +27,9 @@ from api.finetune_options import (
     list_foreign_fields,
 )
 from api.installation import IS_FULL
+from workers.common.messages.reason import Json
 from workers.recipes.finetune.options import FINETUNE, Option
 
-Json = dict[str, Any]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")]
 SHORT_TEXT = reprlib.Repr()
 SHORT_TEXT.maxstring = 80

@@ -6,13 +6,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from api.cli.parsers import parse_option
 from api.cli.shell import AsJson, command, connect, err, out, print_json, show
 from api.installation import require_full_installation
+from workers.common.messages.reason import Json
 from workers.common.spec.quantities import parse_memory_limit
 
 JOB = re.compile(r"[a-z0-9]{10}")
@@ -21,7 +22,6 @@ DEVICE_OPTIONS = (
     *("lora", "rollout_batch_size"),
 )
 LOCAL_OPTIONS = "cores", "speeds"
-Json = dict[str, Any]
 DEFAULTS = {"tensor": 1, "weights": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "runs": 1}
 """Layout values that the table omits."""
 COLUMNS = "layout copies step_seconds memory_MiB fits"

@@ -21,9 +21,9 @@ from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, show
 from api.installation import IS_FULL
 from api.pretrain_options import format_count
+from workers.common.messages.reason import Json
 from workers.recipes.finetune.options import PRETRAIN
 
-Json = dict[str, Any]
 SOURCES_HELP = (
     "[NAME=]LOCATION of each token dataset, as the nodes see it: a folder, a prefix of .bin and .idx files, a token "
     "file, a glob or an s3:// URL; or Megatron's list of weights and prefixes"

@@ -4,7 +4,7 @@ import math
 import re
 from collections import defaultdict
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -30,6 +30,7 @@ from api.finetune_options import FILE_OPTIONS
 from api.reward_files import locate_rewards
 from api.sdk.sweeps import PREFIX
 from workers.common.jobfolder.jobfile import as_text
+from workers.common.messages.reason import Json
 
 sweep_app = add_group("sweep", "Search hyperparameters, with a winner that no failure changes.")
 SweepId = Annotated[str, typer.Argument(metavar="SWEEP", help="the sweep's id or name")]
@@ -40,7 +41,6 @@ SIZING_FIELD = re.compile(
     r"|params\.(model|config|lora|frozen_layers|objective|pack|length))\b"
 )
 """The fields of a fine-tuning job from which its default packs are chosen."""
-Json = dict[str, Any]
 
 
 @subcommand(sweep_app, "submit")

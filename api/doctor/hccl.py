@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from api.doctor import hccl_rules as rules
 from api.doctor.errors import CheckFailed, CheckSkipped
 from api.doctor.hccl_job import ProbedJob
-from api.doctor.jobs import BUDGETS, Json, Launcher, has_code
+from api.doctor.jobs import BUDGETS, Launcher, has_code
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Json, Reason
 from workers.common.wire.hccl import HcclStatus
 from workers.tools.hccl_reports import (
     DEGREES,

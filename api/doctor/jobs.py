@@ -14,12 +14,11 @@ from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
 from workers.common import entry_points
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import walk
+from workers.common.messages.reason import Json, walk
 from workers.common.wire.devices import DeviceKind
 from workers.tools.hccl_reports import DEGREES
 from workers.tools.workload import reference
 
-Json = dict[str, Any]
 WORKLOAD = entry_points.DOCTOR_WORKLOAD.file.parent
 MICRO_BATCHES = 4
 PROGRAM: Json = {

@@ -12,13 +12,13 @@ from typing import Any
 
 from api.client import Result as JobResult
 from api.doctor.errors import CheckFailed
-from api.doctor.jobs import Json, Launcher
+from api.doctor.jobs import Launcher
 from api.doctor.report import Measurement, Report
 from api.doctor.training import compare_results
 from service.planning import assumptions as assumed
 from service.planning.devices import devices
 from service.planning.host_path import MESH_LINKS
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.wire.devices import find_peak_flops
 from workers.common.wire.findings import parse_findings
 from workers.recipes import finetune

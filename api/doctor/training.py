@@ -13,8 +13,9 @@ from statistics import mean
 
 from api.client import Job, Result
 from api.doctor.errors import CheckFailed, CheckSkipped
-from api.doctor.jobs import Json, Launcher, Trial, has_code
+from api.doctor.jobs import Launcher, Trial, has_code
 from workers.common.messages.codes import Code
+from workers.common.messages.reason import Json
 from workers.recipes import finetune
 from workers.tools import tiny_model
 from workers.tools.workload import reference

@@ -5,9 +5,9 @@ from dataclasses import replace
 from api.finetune.devices import Choice
 from api.finetune.memory import MOMENT_BYTES, WEIGHT_BYTES, count_state, find_memory_limit
 from api.finetune.report import Report
-from api.finetune.request import Json, read_fields
+from api.finetune.request import read_fields
 from service.planning.accumulation import STATE_SHARE, Accumulation, choose_group_size, count_gradient_copies
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 
 FIELD = "accumulation_group_size"

@@ -17,7 +17,7 @@ from pydantic import Field
 from api.finetune.kept_checkpoints import update_kept_steps
 from api.finetune.pretrain_request import add_s3_secrets, count_step_tokens
 from api.finetune.report import Refusal, refusing
-from api.finetune.request import Json, Overrides
+from api.finetune.request import Overrides
 from api.finetune.resuming import create_schedule
 from api.pretrain_options import (
     Sources,
@@ -30,7 +30,7 @@ from api.pretrain_options import (
 )
 from workers.common.jobfolder import stored_recipe
 from workers.common.jobfolder.jobfile import changed
-from workers.common.messages.reason import Reason, abridge
+from workers.common.messages.reason import Json, Reason, abridge
 from workers.common.spec.coercion import MAX_NUMBER, CheckpointStep, Name, Timeout, derive_job_name
 from workers.common.spec.errors import CROSS_FIELD
 from workers.common.spec.model import JobSpec, Priority, Section

@@ -5,12 +5,12 @@
 
 from dataclasses import dataclass
 
-from api.finetune.request import Json, RecipeRequest, read_fields
+from api.finetune.request import RecipeRequest, read_fields
 from service.admission.sizing import find_device_conflicts
 from service.admission.supply import Supply
 from service.admission.teams import check_minimum_size
 from service.control.state.teams import Team
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields, Resources
 from workers.common.wire.devices import npu_lacks_bf16
 

@@ -8,8 +8,7 @@ They are a list of steps, because an interval that divides the start of a long c
 from collections.abc import Iterator
 
 from api.finetune.report import Plan
-from api.finetune.request import Json
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import Checkpoint, frozen_folder, is_kept_step

@@ -6,9 +6,9 @@ The recipe's defaults are those of release 0.5.0, so that stored specs keep thei
 from collections.abc import Collection
 
 from api.finetune.devices import Choice
-from api.finetune.request import Json, read_fields
+from api.finetune.request import read_fields
 from service.control.state.features import can_use_kernels
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.release import parse_release
 from workers.recipes.finetune.option_groups.training import KERNEL_VERSION
 

@@ -1,7 +1,7 @@
 """Inheritance of LoRA targets by a request that continues a job, whose recipe may have had another default."""
 
-from api.finetune.request import Json
 from workers.common.jobfolder import stored_recipe
+from workers.common.messages.reason import Json
 from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
 
 

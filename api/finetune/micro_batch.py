@@ -6,16 +6,9 @@ affects the weights. It therefore depends on the ranks only if they could not ru
 
 from api.finetune.devices import Choice
 from api.finetune.report import MAX_MICRO_BATCH_TOKENS, Report
-from api.finetune.request import (
-    Json,
-    RecipeRequest,
-    count_model_copies,
-    explain_batch_size,
-    read_fields,
-    read_on_policy,
-)
+from api.finetune.request import RecipeRequest, count_model_copies, explain_batch_size, read_fields, read_on_policy
 from workers.common.jobfolder.aliases import MICRO_BATCH
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.recipes.finetune.options import FINETUNE
 

@@ -11,9 +11,9 @@ from api.finetune.kernels import are_all_old
 from api.finetune.memory import Footprint, find_memory_limit
 from api.finetune.pack_memory import PACK_LENGTH
 from api.finetune.report import Report
-from api.finetune.request import Json, RecipeRequest, count_model_copies, read_fields
+from api.finetune.request import RecipeRequest, count_model_copies, read_fields
 from workers.common.jobfolder.aliases import GLOBAL_BATCH
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.recipes.finetune.options import FINETUNE, drop_nulls
 from workers.recipes.finetune.parsing import read_params

@@ -14,7 +14,6 @@ from pydantic import Field
 from api.finetune.kept_checkpoints import explain_count, select_kept_steps
 from api.finetune.report import Refusal, refusing
 from api.finetune.request import (
-    Json,
     ModelName,
     RecipeRequest,
     apply_options,
@@ -36,7 +35,7 @@ from api.pretrain_options import (
 )
 from workers.common.jobfolder.aliases import GLOBAL_BATCH
 from workers.common.jobfolder.jobfile import changed
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import AnomalyLimits, JobFields
 from workers.common.spec.secret_names import parse_names

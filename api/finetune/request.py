@@ -26,7 +26,7 @@ from api.finetune_options import (
 from api.reward_files import REWARD_FOLDER
 from workers.common.jobfolder.aliases import GLOBAL_BATCH, MICRO_BATCH, rename_aliases
 from workers.common.jobfolder.jobfile import changed
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Timeout
 from workers.common.spec.model import JobFields, Layout, Priority, Section
 from workers.common.spec.validation import PLACEHOLDERS, SpecDraft
@@ -36,7 +36,6 @@ from workers.recipes.finetune.options import FINETUNE, PRETRAIN, Option, drop_nu
 from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.settings import Params, split_reward
 
-Json = dict[str, Any]
 MAX_OVERRIDE_CHARACTERS = 8192
 """Of all overrides together, which are parsed as YAML."""
 SIZING_FIELDS = ("ranks", "layout", "redundancy", "shards", "shard_batch", "resources", "precision", "placement")

@@ -4,10 +4,9 @@ A pretraining job may change its schedule and its mixture. Its ranks refuse a ch
 They also refuse an exhausted schedule, which submission predicts here, before the job waits in the queue.
 """
 
-from api.finetune.request import Json
 from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
 from workers.common.jobfolder import bundle, stored_recipe
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.lr_schedule import RemainingSchedule, Schedule

@@ -1,4 +1,6 @@
-"""ASGI application factory: middleware, error handlers and routes."""
+"""ASGI application factory: middleware, error handlers, routes and the OpenAPI document."""
+
+from typing import Any
 
 from fastapi import Depends, FastAPI
 from fastapi.responses import JSONResponse
@@ -8,12 +10,11 @@ from api import VERSION
 from api.rest.access import guard_job
 from api.rest.audit_log import AuditLogMiddleware
 from api.rest.auth import AuthConfig, Authenticator
-from api.rest.auth_middleware import AuthMiddleware
+from api.rest.auth_middleware import OPEN_PATHS, AuthMiddleware
 from api.rest.batching import BatchedLookup
 from api.rest.body_limits import BodyLimitMiddleware
 from api.rest.not_modified import NotModifiedMiddleware
-from api.rest.openapi import DocumentedApi
-from api.rest.problems import PROBLEMS, install_error_handlers
+from api.rest.problems import PROBLEM_SCHEMA, PROBLEMS, install_error_handlers
 from api.rest.public_url import PublicUrlMiddleware
 from api.rest.request_limits import known_parameters
 from api.rest.routes import (
@@ -86,6 +87,24 @@ RESOURCES = (
 """The route modules, each with a `router`."""
 PAGE_ROUTERS = pages.files, login.files
 """The routers of the web UI, whose pages contain no job data."""
+BEARER = {"type": "http", "scheme": "bearer", "description": "A shared or personal token; for /v1/join, a join token."}
+
+
+class DocumentedApi(FastAPI):
+    """An application whose document also describes what its middleware and error handlers do."""
+
+    def openapi(self) -> dict[str, Any]:
+        """Return the document. FastAPI caches it, so each change here is idempotent."""
+        document = super().openapi()
+        components = document["components"]
+        components["securitySchemes"] = {"token": BEARER}
+        components["schemas"]["Problem"] = PROBLEM_SCHEMA
+        # Generators read "a program or a script" as a union of two types without fields.
+        components["schemas"]["JobSpec"].pop("anyOf", None)
+        for path, operations in document["paths"].items():
+            for operation in operations.values():
+                operation["security"] = [] if path in OPEN_PATHS else [{"token": []}]
+        return document
 
 
 def list_first_segments() -> set[str]:

@@ -13,9 +13,9 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NESTING, list_levels
-from workers.common.spec.errors import Json, describe_errors, field_error
+from workers.common.spec.errors import describe_errors, field_error
 from workers.common.spec.validation import MAX_LABELS
 
 BODY_METHODS = ("POST", "PUT", "PATCH")

@@ -35,7 +35,7 @@ from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.lost_commits import recover_lost_commits
 from service.control.policies.stragglers import simulate_eviction
 from service.control.scheduling.claims import claim_of_unreadable
-from service.control.state.job import Event, Json, Phase, Snapshot
+from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Notice, Seen
 from service.control.state.workers import Provider
 from service.controller.cache import JobCache
@@ -58,7 +58,7 @@ from service.store.jobs import Versioned
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.wire.protocol import Plan
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)

@@ -6,11 +6,11 @@ from typing import Any
 
 from service.admission.submission import read_bundle
 from service.backend import Backend
-from service.control.state.job import Job, Json
+from service.control.state.job import Job
 from service.diagnosis.replays import require_reproducible
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import GLOBAL_BATCH, MICRO_BATCH
-from workers.common.messages.reason import Reason, abridge
+from workers.common.messages.reason import Json, Reason, abridge
 from workers.common.storage.replays import describe
 from workers.common.wire.fingerprints import Fingerprint, list_unequal
 from workers.numerics.numeric_class import list_platform_changes

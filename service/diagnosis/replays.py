@@ -9,10 +9,10 @@ from service.backend import Backend
 from service.control.scheduling.claims import constraint_of
 from service.control.scheduling.constraints import list_compatible_classes, matches_placement
 from service.control.scheduling.placement import count_fitting_ranks
-from service.control.state.job import Job, Json, Phase
+from service.control.state.job import Job, Phase
 from service.control.state.observation import Capacity, Node
 from service.errors import Conflict, InvalidFields
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import IntegrityError
 
 from service.control.scheduling.claims import Claim
-from service.control.state.job import Json, Phase
+from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node
 from service.control.sweep import (
     HalvingSchedule,
@@ -39,7 +39,7 @@ from service.store.rows import columns_of, message_from
 from service.store.tables.sweeps import sweeps, trials
 from service.store.webhook_outbox import enqueue_sweep_end
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason, abridge, kinds_in
+from workers.common.messages.reason import Json, Reason, abridge, kinds_in
 from workers.common.spec.model import JobSpec
 from workers.numerics.metrics import EVALUATION_PREFIX
 

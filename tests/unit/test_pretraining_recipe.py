@@ -12,13 +12,12 @@ from tests.messages import pattern
 from tests.numerics.finetune.pretraining import FAMILIES, FOLDER
 from tests.s3_server import BUCKET, run_moto
 from tests.tiny_chat_model import write_model
-from tests.token_sources import write_source
+from tests.token_sources import read_catalog, write_source
 from workers.common.errors import ProgramError
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.models.flops import count_flops_per_token
 from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.pretraining import describe_new_model
-from workers.tokens.catalog import read_catalog
 from workers.tokens.locations import open_location
 from workers.tokens.vocabulary import Source, Vocabulary, match_tokenizer
 from workers.weights.pretrained.files import index_weights

@@ -6,6 +6,7 @@ and a newer plan aborts the rendezvous immediately. Authentication is in links.p
 """
 
 import errno
+import resource
 import selectors
 import socket
 import time
@@ -13,7 +14,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from workers.collectives.descriptors import reserve_descriptors
 from workers.collectives.group import Group
 from workers.collectives.links import (
     AbortSignal,
@@ -25,7 +25,8 @@ from workers.collectives.links import (
     run_server_handshake,
 )
 from workers.collectives.memory import NO_LOCATOR, map_peer_memory
-from workers.common.errors import PeerLost, StepAborted, WireError
+from workers.common.errors import PeerLost, StepAborted, UnfitNode, WireError
+from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Plan
 from workers.numerics.grid import peers_of
@@ -37,6 +38,12 @@ REDIAL_SECONDS = 0.02
 PROBE_AFTER_SECONDS = 0.1
 """Time that the lower rank waits for a connection before it probes the peer."""
 SOCKET_BUFFER_BYTES = 4 << 20
+DEFAULT_LIMIT = 1024
+"""The usual soft limit, which stays available to the program, its data and its checkpoints."""
+MIN_SPARE = 128
+"""The descriptors that a rank needs besides its connections."""
+PER_PEER = 4
+"""A connection and a liveness probe, in the process group and in HCCL's side channel."""
 
 
 def form_group(
@@ -231,3 +238,13 @@ class _Rendezvous:
         if sock in self.selector.get_map():
             self.selector.unregister(sock)
         sock.close()
+
+
+def reserve_descriptors(peers: int) -> None:
+    """Raise the soft limit for a process group. Raise UnfitNode if the hard limit is too low for it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DEFAULT_LIMIT + PER_PEER * peers
+    if hard < MIN_SPARE + 2 * peers:
+        raise UnfitNode(Reason.of(Code.OPEN_FILE_LIMIT, count=peers, limit=hard, wanted=wanted))
+    if soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), hard))

@@ -16,8 +16,8 @@ from workers.common.jobfolder.aliases import AliasError, resolve_aliases
 from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.command import is_plain_script
 from workers.common.jobfolder.data_files import parse_data_field
-from workers.common.messages.reason import Reason
-from workers.common.spec.errors import CROSS_FIELD, Json, field_error, format_errors
+from workers.common.messages.reason import Json, Reason
+from workers.common.spec.errors import CROSS_FIELD, field_error, format_errors
 from workers.common.spec.model import JobFields, find_conflicts
 from workers.common.spec.secret_names import check_clashes
 from workers.common.spec.validation import PLACEHOLDERS, check_labels, check_resources, convert_error, keep_valid_fields

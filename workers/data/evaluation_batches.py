@@ -28,10 +28,6 @@ class EvaluationBatches:
         counts = (math.ceil(len(samples) / size) for _, samples in self._parts)
         *self._first_numbers, self.count = accumulate(counts, initial=0)
 
-    def list_part_lengths(self) -> list[int]:
-        """Return the number of samples in each part."""
-        return [len(samples) for _, samples in self._parts]
-
     def find_part(self, number: int) -> tuple[str, range]:
         """Return the name and the samples of a batch's part."""
         return self._parts[bisect_right(self._first_numbers, number) - 1]

@@ -13,9 +13,8 @@ from pathlib import Path
 import msgspec
 
 from workers.common import entry_points
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Json, Reason
 from workers.common.processes import running_child
-from workers.common.storage.lineage import Json
 from workers.common.wire.protocol import Work, encode
 from workers.conformance.process import create_cpu_environment, measure_spare_memory
 

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from workers.common.errors import RestoreError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.checkpoint import Attach
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
@@ -23,7 +23,6 @@ from workers.common.storage.lineage import (
     COMPLETIONS,
     REPLAY,
     RESTORE_POINT,
-    Json,
     Pin,
     describe_pins,
     find_rewound_step,

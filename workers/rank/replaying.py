@@ -12,9 +12,9 @@ import xxhash
 
 from workers.collectives.buffers import as_bytes
 from workers.collectives.group import Group
-from workers.common.messages.reason import NOTHING, Reason, abridge
+from workers.common.messages.reason import NOTHING, Json, Reason, abridge
 from workers.common.storage.fingerprints import load_details
-from workers.common.storage.lineage import Json, number_of
+from workers.common.storage.lineage import number_of
 from workers.common.storage.replays import complete_report, describe
 from workers.common.wire.fingerprints import (
     Fingerprint,

@@ -12,8 +12,7 @@ import numpy as np
 import xxhash
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Json
+from workers.common.messages.reason import Json, Reason
 from workers.data.stream import StreamSampling
 from workers.numerics.lr_schedule import RemainingSchedule
 from workers.numerics.optimizer_state import HYPERPARAMETER, RATE

@@ -27,12 +27,12 @@ from typing import TypeVar
 import msgspec
 
 from workers.common.errors import StorageError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.checkpoint import Backlog, Save, Saver, describe_failed_save
 from workers.common.storage.copies import Copier, LocalCopy
 from workers.common.storage.disks import CAUSES
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, find_published
+from workers.common.storage.lineage import find_published
 from workers.common.storage.retrying import RETRY_SECONDS
 from workers.common.storage.tensors import Readable
 from workers.common.wire.activity import Activity, ActivityPage

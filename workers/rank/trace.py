@@ -6,14 +6,13 @@ MindSpore thread.
 
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from workers.common.messages.reason import Json
 from workers.common.wire.activity import Activity
 from workers.compute.device.profiler import Operator
-
-Json = dict[str, Any]
 
 
 class Mark(NamedTuple):

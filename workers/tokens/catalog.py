@@ -4,7 +4,6 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
@@ -16,8 +15,8 @@ from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.progress import STARTUP
 from workers.tokens import bin_headers, datatrove, megatron, npy
-from workers.tokens.listing import Candidate, Listing, list_token_files
-from workers.tokens.locations import File, Location, escape_name, open_location
+from workers.tokens.listing import Candidate, Listing
+from workers.tokens.locations import File, Location, escape_name
 from workers.tokens.manifest import Manifest, Part, decode_manifest
 from workers.tokens.prefetch import map_concurrently
 
@@ -161,17 +160,6 @@ def count_samples(tokens: int, length: int, validation: int = 0) -> int:
     if samples <= validation:
         raise ProgramError(Reason.of("tokens_all_held_out", validation=validation, samples=samples, length=length))
     return samples - validation
-
-
-def read_catalog(
-    files: str | Path | Sequence[str | Path], environment: Mapping[str, str], timeout: float = math.inf
-) -> Catalog:
-    """Describe the folders, prefixes, files or globs in `files`, which are absolute paths or s3:// URLs.
-
-    Raises ProgramError for invalid files, and StorageUnavailable after an outage of `timeout` seconds.
-    """
-    names = [files] if isinstance(files, str | Path) else files
-    return describe_listing(list_token_files([open_location(name, environment, timeout) for name in names]))
 
 
 def describe_listing(listing: Listing) -> Catalog:

@@ -14,8 +14,9 @@ import msgspec
 from workers.common import entry_points
 from workers.common.jobfolder.bundle import unpack
 from workers.common.local_spec import LocalFailed, assign_device, read_secrets, validate, work_of
+from workers.common.messages.reason import Json
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Json, read_summaries
+from workers.common.storage.lineage import read_summaries
 from workers.common.storage.replays import list_reports
 from workers.common.wire import frames
 from workers.common.wire.protocol import Member, Plan, Restore, Work, encode

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import reduce
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -29,8 +28,8 @@ from service.planning.plan import (
 from service.planning.transformer import Transformer
 from workers.common.jobfolder import yaml_text
 from workers.common.jobfolder.jobfile import decode_text, with_field
+from workers.common.messages.reason import Json
 
-Json = dict[str, Any]
 GBIT = 1e9 / 8
 HOST_UNITS = {"pcie": 1e9, "copy": 1e9, "reduce": 1e9, "network": GBIT}
 """Bytes/s per unit of each `--host` value."""

@@ -3,11 +3,12 @@
 from collections.abc import Iterator, Sequence
 from math import ceil
 
-from api.cli.full.on_devices import Json, usable_memory
+from api.cli.full.on_devices import usable_memory
 from service.planning.accelerators import ClusterSpec
 from service.planning.configs import ParsedModel
 from service.planning.parallel_config import STATE, WEIGHT, count_cache_bytes, count_startup_bytes
 from service.planning.transformer import Transformer
+from workers.common.messages.reason import Json
 from workers.recipes.finetune.models.config import PREDICTION_LAYERS
 
 

@@ -20,13 +20,13 @@ from api.finetune.packs import can_choose_packs, choose_packs, choose_padding, k
 from api.finetune.preflight import run_preflight
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.finetune.report import MAX_RECORDS, Refusal, Report
-from api.finetune.request import FinetuneRequest, Json, RecipeRequest, build_spec, explain_batch_size
+from api.finetune.request import FinetuneRequest, RecipeRequest, build_spec, explain_batch_size
 from api.finetune.source_checks import PATH_DEPENDENT, SourceAccess
 from api.finetune_options import FILE_OPTIONS, name_inputs
 from api.reward_files import try_rewards
 from service.admission.supply import Supply
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Json, Reason, kinds_in
 from workers.common.spec.errors import format_errors
 from workers.common.spec.model import JobFields
 from workers.common.spec.validation import PLACEHOLDERS, SpecDraft, convert_error

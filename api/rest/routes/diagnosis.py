@@ -21,13 +21,13 @@ from api.rest.spooling import Spool, start_download
 from api.sdk import diagnosis as sdk
 from service.admission.submission import check_submission, check_team
 from service.backend import Backend
-from service.control.state.job import TERMINAL, Json
+from service.control.state.job import TERMINAL
 from service.diagnosis import replays
 from service.diagnosis.diff import compare_jobs
 from service.errors import InvalidFields, NotFound
 from workers.common.errors import StorageError
 from workers.common.jobfolder import bundle
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft

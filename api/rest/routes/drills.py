@@ -18,14 +18,13 @@ from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_p
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
 from workers.common.jobfolder.command import is_plain_script
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
-Json = dict[str, Any]
 router = APIRouter()
 
 

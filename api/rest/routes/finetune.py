@@ -21,7 +21,6 @@ from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spe
 from api.finetune.report import Refusal, Report
 from api.finetune.request import (
     FinetuneRequest,
-    Json,
     RecipeRequest,
     build_spec,
     explain_batch_size,
@@ -50,7 +49,7 @@ from workers.common.errors import CannotIsolate
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Json, Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft

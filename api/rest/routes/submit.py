@@ -43,9 +43,9 @@ from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.common.jobfolder.jobfile import parse_job_file
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NESTING, check_storable, find_param_warnings, list_levels
-from workers.common.spec.errors import MAX_ERRORS, Json, field_error
+from workers.common.spec.errors import MAX_ERRORS, field_error
 from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft

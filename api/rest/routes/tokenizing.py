@@ -8,7 +8,7 @@ from fastapi import APIRouter
 from pydantic import AfterValidator, Field
 
 from api.finetune.pretrain_request import add_s3_secrets, build_s3_variables
-from api.finetune.request import MAX_OVERRIDE_CHARACTERS, Json, ModelName, derive_name
+from api.finetune.request import MAX_OVERRIDE_CHARACTERS, ModelName, derive_name
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
@@ -18,7 +18,7 @@ from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.command import TOKENIZE_SCRIPT
 from workers.common.jobfolder.jobfile import changed
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import BoundedCount, Bytes, Name, Text, Timeout
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import Priority, Section

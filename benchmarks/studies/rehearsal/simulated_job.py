@@ -17,9 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from api.finetune.resuming import create_schedule
+from workers.common.messages.reason import Json
 from workers.common.storage.checkpoint import Save, publish_manifest, write_piece
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, describe_pins, is_kept_step
+from workers.common.storage.lineage import describe_pins, is_kept_step
 from workers.common.storage.on_demand import OnDemandSnapshot
 from workers.common.storage.shards import FrozenStore
 from workers.common.storage.staging import LazySnapshot

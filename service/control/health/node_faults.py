@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from service.control.health.failure import MISCONFIGURATIONS
 from service.control.health.reported import read_unwritable_folder, select_messages
 from service.control.state.features import find_missing_support
-from service.control.state.job import ExclusionKind, Host, Job, Json
+from service.control.state.job import ExclusionKind, Host, Job
 from service.control.state.observation import Seen
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, describe_faults
 from workers.common.wire.reports import HostReport
 

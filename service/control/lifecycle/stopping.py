@@ -10,9 +10,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, SUSPENDED, drain, paused_at
 from service.control.scheduling.claims import Offer
 from service.control.state.idle_time import Moment, get_time, set_time
-from service.control.state.job import Job, Json, Phase
+from service.control.state.job import Job, Phase
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
 TIMEOUT = "TIMEOUT"
 """Outcome and failure kind of a job that has reached its `max_runtime`."""

@@ -16,14 +16,14 @@ from service.control.health.failure import Cause, excuse
 from service.control.health.node_faults import NodeFault
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.exclusions import exclude_nodes, locate, name_nodes
-from service.control.state.job import Job, Json
+from service.control.state.job import Job
 from service.control.state.membership import (
     UNREPEATABLE_STARTS,
     adopt_numerics_version,
     find_numeric_mismatch,
     format_requirements,
 )
-from workers.common.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Json, Reason, kind_of
 from workers.common.wire.reports import RankReport
 
 

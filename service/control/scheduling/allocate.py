@@ -25,6 +25,7 @@ from itertools import groupby
 from service.control.scheduling.admission import add_usage, find_exceeded
 from service.control.scheduling.assignment import Assignment, assign_nodes
 from service.control.scheduling.claims import Claim, Offer
+from service.control.scheduling.constraints import Upgrade
 from service.control.scheduling.estimates import estimate_waits
 from service.control.scheduling.granting import Approval, Rounds
 from service.control.scheduling.ledger import Grant, Hold, Ledger
@@ -33,7 +34,6 @@ from service.control.scheduling.ordering import PastUsage, select_new_heads
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, to_units
 from service.control.scheduling.preparation import AllocationProblem
 from service.control.scheduling.shortage import Shortages
-from service.control.scheduling.upgrades import select_move
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
 from workers.common.collector import pause_collector
@@ -202,3 +202,37 @@ def _has_best_size(grant: Grant) -> bool:
         return False
     wants_no_more = scaling.is_confined or len(grant.nodes) >= grant.claim.requested_ranks
     return wants_no_more and len(grant.nodes) >= scaling.options[-1][0]
+
+
+def select_move(ledger: Ledger, upgrades: Mapping[str, Sequence[Upgrade]]) -> tuple[str, str] | None:
+    """Return the first job in queue order that gains from a move, and its next release.
+
+    No job moves while another restarts or moves, because both would count on the same capacity.
+
+    A job never starts on an older release than it has trained with, so it moves at most once per release. It moves only
+    into spare capacity, on which it can restart at once.
+    """
+    if not upgrades or any(grant.claim.is_restarting for grant in ledger.grants.values()):
+        return None
+    for job, grant in ledger.grants.items():
+        for upgrade in upgrades.get(job, ()):
+            if _gains_ranks(ledger, grant, upgrade):
+                return job, upgrade.release
+    return None
+
+
+def _gains_ranks(ledger: Ledger, grant: Grant, upgrade: Upgrade) -> bool:
+    """Return whether a job can restart on a newer release with more replicas than its own release can hold."""
+    claim = grant.claim
+    if not grant.nodes or grant.hold not in (None, "capacity"):
+        return False
+    wanted = claim.max_ranks if grant.hold == "capacity" else claim.requested_ranks
+    if_staying = len(grant.nodes) + ledger.spare.count(claim.needs)
+    # The job's own ranks are on nodes of the newer release if that was installed in place.
+    freed = sum(node in upgrade.nodes and node in ledger.spare.index for node in grant.nodes)
+    if_moving = min(wanted, freed + ledger.spare.count(upgrade.claim.needs) * upgrade.claim.bundle)
+    starts_with_minimum = claim.usual_min_ranks is not None and not claim.uses_partial_replica
+    next_size = (if_staying // claim.replica + 1) * claim.replica
+    needed = max(next_size, claim.min_ranks if starts_with_minimum else claim.requested_ranks)
+    exceeded = find_exceeded(grant.account.limits, grant.account.used, claim.needs, needed - len(grant.nodes))
+    return if_moving >= needed and exceeded is None

@@ -162,7 +162,7 @@ class Offer:
     node_class: str = ""
     """The class label of the nodes on which the job runs."""
     next_release: str = ""
-    """The newer release on whose nodes the job should restart (see upgrades.py)."""
+    """The newer release on whose nodes the job should restart (see `allocate.select_move`)."""
 
 
 def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Claim:

@@ -13,12 +13,11 @@ from itertools import accumulate, pairwise
 from typing import Any, Literal, SupportsIndex
 
 from service.control.state.teams import DEFAULT_TEAM
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Json, Reason
 from workers.common.spec.model import Backoff, JobSpec, Layout, Priority, Ranks
 from workers.common.wire.devices import DeviceKind
 from workers.numerics.sampling import split_evenly
 
-Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")
 MAX_SCANNED_HOSTS = 32
 """A linear search of this many hosts is faster than a `RankOrder`."""

@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations, islice
 
-from service.control.state.job import Generation, Job, Json
+from service.control.state.job import Generation, Job
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.release import unmark_release
 from workers.common.wire.features import Feature
 from workers.common.wire.protocol import THREAD_POOL

@@ -16,7 +16,7 @@ from api.doctor.hccl_records import Recorder
 from api.doctor.jobs import Launcher, Trial
 from api.doctor.nodes import choose_target
 from api.doctor.report import Report, Result
-from api.doctor.runner import CheckRunner
+from api.doctor.run import CheckRunner
 from workers.common.messages.reason import MESSAGES, Reason, kind_of
 from workers.common.storage.hccl_records import read_records
 from workers.common.wire.hccl import HcclStatus, allows_stream_waits, decide_hccl

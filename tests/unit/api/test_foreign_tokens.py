@@ -17,6 +17,7 @@ from api.finetune.source_checks import SourceAccess
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import CONFIG, write_model
 from tests.tiny_corpus import END, write_source
+from tests.token_sources import read_catalog
 from tests.unit.tokens.corpora import join, refused, write_pair
 from workers.common.messages.reason import kind_of
 from workers.common.spec.model import JobFields
@@ -26,7 +27,6 @@ from workers.rank_hooks import RankHooks
 from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.pretraining import select_strictness
 from workers.text.tokenizer import Tokenizer
-from workers.tokens.catalog import read_catalog
 from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
 from workers.tokens.vocabulary import match_tokenizer

@@ -9,12 +9,12 @@ import pytest
 from tests.eventually import eventually
 from tests.messages import pattern
 from tests.s3_server import BUCKET, run_moto
+from tests.token_sources import read_catalog
 from tests.unit.tokenizing.conftest import TEXTS, format_lines
 from tests.unit.tokenizing.fixtures import write_chat_tokenizer
 from tests.unit.tokenizing.local import read_documents, read_tree
 from workers.common.errors import ProgramError
 from workers.common.wire.activity import Activity
-from workers.tokens.catalog import read_catalog
 from workers.tokens.stores import FileSystem
 from workers.tokens.tokenizing.inputs import choose_unit_size
 from workers.tokens.tokenizing.output import Output

@@ -19,6 +19,7 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.s3_server import BUCKET, FaultProxy, build_error, run_moto
 from tests.s3_vendors import HOST, AliyunOss
+from tests.token_sources import read_catalog
 from tests.unit.tokens.corpora import (
     edit_middle,
     join,
@@ -40,7 +41,6 @@ from workers.host.hang_rules import StartupClock
 from workers.host.storage_access import export_access
 from workers.rank.host_channel import HostChannel
 from workers.tokens import locations, pinning
-from workers.tokens.catalog import read_catalog
 from workers.tokens.locations import open_location
 from workers.tokens.pinning import JobFiles
 from workers.tokens.prefetch import ENTRY_BYTES, PREFETCHER, Prefetcher

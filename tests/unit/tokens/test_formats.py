@@ -13,13 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.token_sources import read_catalog
 from tests.unit.tokens.corpora import END, join, load, make_documents, read_tokens, refused, write_output, write_pair
 from workers.common.messages.reason import kind_of, parts_of
 from workers.common.storage.folder import FolderStorage
 from workers.program import Context
 from workers.rank_hooks import RankHooks
 from workers.tokens import pinning
-from workers.tokens.catalog import count_samples, read_catalog
+from workers.tokens.catalog import count_samples
 from workers.tokens.dataset import load_dataset
 from workers.tokens.locations import open_location
 from workers.tokens.megatron import HEADER, MAGIC, MegatronWriter

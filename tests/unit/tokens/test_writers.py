@@ -7,11 +7,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.token_sources import read_catalog
 from tests.unit.tokens.corpora import END, join, load, make_documents, read_tokens, refused, write_pair
 from tests.unit.tokens.writers.generate import DOCUMENTS, FOLDER, LLMC_DOCUMENTS
 from workers.common.messages.reason import kind_of, parts_of
 from workers.common.storage.folder import FolderStorage
-from workers.tokens.catalog import MAX_FILES_FOR_ZERO_GAPS, read_catalog
+from workers.tokens.catalog import MAX_FILES_FOR_ZERO_GAPS
 from workers.tokens.pinning import JobFiles
 from workers.tokens.stores import FileSystem
 

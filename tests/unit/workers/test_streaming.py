@@ -15,7 +15,7 @@ from tests.messages import has_code, pattern
 from workers.common.errors import LossNotFinite, StorageError
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import StoredTensor, TensorSpec
+from workers.common.storage.index import StoredTensor, TensorSpec, locate_tensors
 from workers.common.storage.lineage import abandon, branch, read_lineage, remove_debris, retire
 from workers.common.storage.loading import load_newest
 from workers.common.storage.verifying import find
@@ -249,6 +249,12 @@ def test_save_restore_and_export_hold_no_whole_tensor(storage, shape, axis, tmp_
     flip_last_bit(storage, storage.written[0])
     with pytest.raises(StorageError, match=pattern("heard_unreadable_weights", why=pattern("other_checksum"))):
         weights.save(tmp_path)
+
+
+def test_an_oversized_header_is_not_reported_as_a_wrong_file_size(storage):
+    storage.put("file", (2**40).to_bytes(8, "little"))
+    with pytest.raises(StorageError, match=pattern("header_too_large", size=2**40, most=100_000_000)):
+        locate_tensors(storage, {"key": "file"})
 
 
 def test_export_preserves_bfloat16_without_mindspore(storage):

@@ -9,9 +9,8 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
-Json = dict[str, Any]
 LAYOUT_FIELDS = ("choice", "tensor", "stages", "schedule", "optimizer", "weights", "min", "speeds")
 """The fields of the spec's `layout`, for the light client, which does not have the spec model."""
 LAYOUT_ALIASES = {"tensor_parallel": "tensor", "pipeline_parallel": "stages", "weight_sharding": "weights"}

@@ -5,9 +5,8 @@ from itertools import accumulate, islice
 from math import isfinite
 from typing import Any
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
-Json = dict[str, Any]
 CROSS_FIELD = "(whole)"
 """The field name of an error that involves several fields."""
 # Limits of the errors that are reported at once.

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator
 
 from workers.common.jobfolder.aliases import AliasError
-from workers.common.messages.reason import Reason
-from workers.common.spec.errors import Json, field_error
+from workers.common.messages.reason import Json, Reason
+from workers.common.spec.errors import field_error
 
 MAX_JOB_SECRETS = 32
 MAX_NAME_CHARACTERS = 128

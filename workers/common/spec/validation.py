@@ -5,19 +5,18 @@ Invalid fields are dropped until the rest validates. Checks that depend on a dro
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Self, get_args
+from typing import Annotated, Self, get_args
 
 from pydantic import GetPydanticSchema, ValidationError
 from pydantic_core import ErrorDetails, core_schema
 
 from workers.common.jobfolder.aliases import AliasError, resolve_aliases
 from workers.common.jobfolder.names import describe_unknown_field, did_you_mean, suggest_field
-from workers.common.messages.reason import MESSAGES, Reason
+from workers.common.messages.reason import MESSAGES, Json, Reason
 from workers.common.spec.coercion import expand_command
 from workers.common.spec.errors import CROSS_FIELD, MAX_ERRORS, field_error, to_json_scalar
 from workers.common.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, find_conflicts
 
-Json = dict[str, Any]
 PLACEHOLDERS = {"name": "unread", "program": "unread:unread", "bundle": "0" * 64, "shard_batch": 1}
 """Substitutes for required fields that are missing or invalid."""
 FIELDS = {

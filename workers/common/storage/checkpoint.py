@@ -19,10 +19,10 @@ from functools import partial
 
 from workers.common.errors import CorruptFile, DiskUnwritable, LossNotFinite, StorageError, StorageUnavailable
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.copies import LocalCopy, can_spill
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, find_published, publish, save_folder
+from workers.common.storage.lineage import find_published, publish, save_folder
 from workers.common.storage.on_demand import OnDemandSnapshot, select_on_demand
 from workers.common.storage.retrying import DELAYS, RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import Check, FrozenStore, read_sha256, write_file

@@ -3,9 +3,9 @@
 import json
 from collections.abc import Sequence
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, folder
+from workers.common.storage.lineage import folder
 
 
 def _get_key(job: str, step: int) -> str:

@@ -12,9 +12,9 @@ from math import prod
 import xxhash
 
 from workers.common.errors import CorruptFile, ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, Json
+from workers.common.storage.lineage import Checkpoint
 from workers.common.wire.progress import STARTUP
 
 DTYPES = {

@@ -16,10 +16,10 @@ import json
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from workers.common.errors import CorruptFile, StorageError, StorageUnavailable
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.corpora import relocate_catalogs
 from workers.common.storage.deferred import (
     MAX_IMMEDIATE_BYTES,
@@ -30,7 +30,6 @@ from workers.common.storage.deferred import (
 )
 from workers.common.storage.interface import Storage
 
-Json = dict[str, Any]
 PIECES_SEPARATOR = b',\n"pieces": '
 """Ends the summary of a manifest. JSON strings cannot contain it."""
 SUMMARY_READ_BYTES = 256 << 10

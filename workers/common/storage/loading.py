@@ -9,7 +9,7 @@ import numpy as np
 
 from workers.common.errors import CorruptFile, RestoreError
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.index import (
     StoredTensor,
     TensorReader,
@@ -23,7 +23,6 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
-    Json,
     is_workspace_piece,
     read_manifest,
     read_summaries,

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.fingerprints import STEPS_PER_FILE
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, folder
+from workers.common.storage.lineage import folder
 from workers.common.wire.fingerprints import FingerprintSchema
 
 MSGPACK_MAP_32 = b"\xdf"

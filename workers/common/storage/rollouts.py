@@ -10,10 +10,10 @@ from itertools import chain, takewhile
 import msgspec
 import xxhash
 
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Json, Reason
 from workers.common.rewards import Scores
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, folder
+from workers.common.storage.lineage import folder
 
 STEP_METRIC = "truncated_fraction"
 """Every step with rollouts reports this metric, so its points tell which of the stored groups are committed."""

@@ -14,10 +14,10 @@ import numpy as np
 import xxhash
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.index import TensorSpec, build_header, describe_tensor
 from workers.common.storage.interface import Chunk, Storage
-from workers.common.storage.lineage import Json, frozen_folder
+from workers.common.storage.lineage import frozen_folder
 from workers.common.storage.staging import StagedTensors
 from workers.common.storage.tensors import Array
 from workers.common.storage.verifying import verify_piece

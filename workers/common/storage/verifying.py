@@ -12,12 +12,11 @@ from typing import Literal, NamedTuple
 import xxhash
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
-    Json,
     is_workspace_piece,
     key,
     lineage_folder,

@@ -10,12 +10,11 @@ from dataclasses import replace
 import xxhash
 
 from workers.common.errors import CorruptFile
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.deferred import CONCURRENT_COPIES, copy_files
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
-    Json,
     Seal,
     frozen_folder,
     is_workspace_piece,

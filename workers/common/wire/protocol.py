@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from workers.common.messages.characters import replace_invalid_in
+from workers.common.messages.reason import Json
 from workers.common.wire.devices import DeviceKind
 from workers.common.wire.hccl import HcclScope, HcclStatus
 from workers.common.wire.hub_access import HubAccess
@@ -16,8 +17,6 @@ from workers.common.wire.message_codes import encode_text, pack_codes, unpack_co
 
 MAX_FRAME = 16 << 20
 """Maximum size of a control message in bytes. Tensors use workers/collectives instead."""
-
-Json = dict[str, Any]
 
 
 class Layout(msgspec.Struct, frozen=True):

@@ -121,14 +121,11 @@ def condense(value: Value) -> Value:
     return DeviceArray(_join(_list_words(value)))
 
 
-def sum_squares(values: Mapping[str, DeviceArray]) -> dict[str, float]:
-    """Return the sum of squares of each float32 tensor. It is finite exactly if the tensor is."""
-    [squares] = _download(_queue_squares(values))
-    return {name: _settle_squares(value, squares[name]) for name, value in values.items()}
-
-
 def measure_gradients(values: Mapping[str, DeviceArray]) -> tuple[dict[str, float], dict[str, int]]:
-    """Return `sum_squares`, and each tensor's digest or NON_FINITE, from one download."""
+    """Return each float32 tensor's sum of squares, and its digest or NON_FINITE, from one download.
+
+    A sum is finite exactly if the tensor is.
+    """
     hashed = _Batches(_hash_rows)
     for name, value in values.items():
         hashed.add(name, _list_words(value))

@@ -17,10 +17,9 @@ from typing import Any
 
 from workers.common import entry_points
 from workers.common.errors import WorkerError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.rollouts.rewards.child import REPLY_PREFIX, SIGNAL_BASE
 
-Json = dict[str, Any]
 Poll = Callable[[], None]
 MAX_PROCESSES = 4
 """Each repeats the imports, which may load a model, and calls that spin take CPU time from the others."""

@@ -16,10 +16,10 @@ from typing import Any
 from workers.common import entry_points
 from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Json, Reason
 from workers.common.rewards import RewardRequest, RewardSource, Scores
 from workers.rollouts.rewards.answers import build_built_in_arguments
-from workers.rollouts.rewards.pool import CallFailed, Child, Json, Poll, Pool
+from workers.rollouts.rewards.pool import CallFailed, Child, Poll, Pool
 
 BUILT_IN = ("exact", "math", "format")
 """Each is the function `score_NAME` of built_in.py."""

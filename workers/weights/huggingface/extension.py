@@ -13,9 +13,8 @@ from typing import Any
 import msgspec
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.index import TensorSpec
-from workers.common.storage.lineage import Json
 from workers.numerics.state import Array
 from workers.weights.dtypes import cast_tensor
 from workers.weights.formats import LazyTensor, encode_safetensors

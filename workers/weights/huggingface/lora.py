@@ -9,9 +9,8 @@ from statistics import mode
 import numpy as np
 
 from workers.common.errors import ExportError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import Chunk
-from workers.common.storage.lineage import Json
 from workers.weights.dtypes import read_array
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.experts import Stack, find_stacks, split_stack, stack_factors

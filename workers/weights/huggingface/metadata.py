@@ -15,11 +15,10 @@ import msgspec
 from workers.common.errors import ProgramError, StorageError
 from workers.common.jobfolder import stored_recipe
 from workers.common.jobfolder.bundle import BundleError, check_name
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.storage import lineage
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json
 from workers.weights.huggingface import prediction
 from workers.weights.huggingface.copies import select_copies, store_copies
 from workers.weights.huggingface.declaration import HuggingFace

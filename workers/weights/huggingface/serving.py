@@ -6,8 +6,7 @@ They apply at export, so they also cover the jobs of earlier releases.
 
 from collections.abc import Collection, Iterable, Iterator
 
-from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Json
+from workers.common.messages.reason import Json, Reason
 from workers.recipes.finetune.models import llama, read_config, telechat3
 from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.models.deepseek_v3 import list_implied_fields

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from workers.common.storage.lineage import Json
+from workers.common.messages.reason import Json
 from workers.weights.huggingface.metadata import encode_json
 
 T = TypeVar("T")
