@@ -20,6 +20,7 @@ from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage import lineage
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
+from workers.compute.elastic.outside_changes import OutsideChanges
 from workers.local import LocalFailed, LocalRun
 
 pytestmark = pytest.mark.mindspore
@@ -202,6 +203,20 @@ def test_a_change_by_another_process_during_the_start_is_not_lost_silently(tmp_p
         assert read_steps(out / name) == [(-1,), (1,), (2,)]
     else:
         assert name in notes["elastic_outside_overwritten"]
+
+
+def test_only_a_successor_names_a_changed_database(tmp_path):
+    def take_over():
+        changes = OutsideChanges(FolderStorage(tmp_path / "storage"), "job")
+        changes.load()
+        for name in ("runs.db", "runs.db-wal"):
+            changes.add(tmp_path / name)
+        with (tmp_path / "runs.db-wal").open("a") as file:  # as another job does
+            file.write("row")
+        return changes.compare(tmp_path)
+
+    (tmp_path / "runs.db").touch()
+    assert [take_over(), take_over()] == [[], [str(tmp_path / "runs.db")]]
 
 
 ADDITIONS = """

@@ -19,6 +19,7 @@ import msgspec
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import first_run_folder
 from workers.overlay.baseline import Stamp, read_stamp
+from workers.overlay.databases import WAL
 from workers.snapshot.files import NUMBERED_CHECKPOINT
 
 PREFIX = "changes-"
@@ -39,6 +40,8 @@ class OutsideChanges:
         self._key = f"{self._folder}/{PREFIX}{job}"
         self._own: Stamps = {}
         """Each path's stamp before its first change."""
+        self._loaded: Stamps = {}
+        """Those of earlier leaders. Only another process can have changed the rest before `compare`."""
         self.inherited: Stamps = {}
         self._early: Stamps = {}
         """The stored stamps of what an earlier leader has removed, or created as a folder, after the stored state."""
@@ -55,7 +58,7 @@ class OutsideChanges:
         """Read what earlier leaders have registered."""
         keys = [key for key in self._storage.list(self._folder) if key.startswith(f"{self._folder}/{PREFIX}")]
         lists = {key: _decode_stamps(self._storage.read(key)) for key in keys}
-        self._own = lists.pop(self._key, {})
+        self._own = self._loaded = lists.pop(self._key, {})
         self.inherited = {name: stamp for each in lists.values() for name, stamp in each.items()}
         self._renames = json.loads(self._storage.read(self._renames_key) or "[]")
 
@@ -86,7 +89,7 @@ class OutsideChanges:
 
     def compare(self, folder: Path) -> list[str]:
         """Return the files that differ from the stamps in a folder, and prepare for the callbacks to run again."""
-        stored = self._stored = self._own | self.inherited | _read_stored(folder)
+        stored = self._stored = self._loaded | self.inherited | _read_stored(folder)
         self._undo_renames()
         found = {name: now for name, stamp in stored.items() if (now := _read_stamp(name)) != stamp}
         self._early = {name: stored[name] for name, now in found.items() if now in (None, FOLDER)}
@@ -95,7 +98,8 @@ class OutsideChanges:
         if None in self._early.values():
             self._allow_existing_folders()
         files = (name for name, now in found.items() if FOLDER not in (now, stored[name]))
-        return sorted(name for name in files if found[name] or not NUMBERED_CHECKPOINT.search(name))  # as rotated
+        names = (name for name in files if found[name] or not NUMBERED_CHECKPOINT.search(name))  # as rotated
+        return sorted({main if (main := name.removesuffix(WAL)) in stored else name for name in names})
 
     def _undo_renames(self) -> None:
         """Move back each entry that existed in the stored state and that an earlier leader has renamed since."""
@@ -107,7 +111,7 @@ class OutsideChanges:
                 if source not in places:
                     continue
                 places.add(target)
-                if _read_stamp(target) not in (None, self._stored.get(target)):
+                if target in self._stored and _read_stamp(target) not in (None, self._stored[target]):
                     with suppress(OSError):  # its folder may be missing too
                         shutil.move(target, name)
                     break
