@@ -31,7 +31,8 @@ class LastWorker:
 
     def __init__(self, work: Work, run: Runner) -> None:
         self._work = work
-        self._run = run
+        self._request = pickle.dumps((run, work))
+        """Pickled now, because Muster's modules get other names if the script has a module named `workers`."""
         self._environment = dict(os.environ)
         self._folder = Path.cwd()
         self._began = time.monotonic()
@@ -53,7 +54,7 @@ class LastWorker:
 
     def _start(self, original: Path | None, timeout: float) -> WorkerSummary | str:
         """Return the summary, or why there is none."""
-        request = pickle.dumps((self._run, self._work, original))
+        request = self._request + pickle.dumps(original)
         command = [sys.executable, "-m", entry_points.LAST_WORKER.module]
         with tempfile.TemporaryDirectory(prefix="last-", dir=self._folder, ignore_cleanup_errors=True) as folder:
             answer = Path(folder, "answer")
@@ -69,7 +70,8 @@ class LastWorker:
 
 def _answer_request() -> None:
     answer = Path("answer").absolute()
-    run, work, original = pickle.load(sys.stdin.buffer)
+    run, work = pickle.load(sys.stdin.buffer)
+    original = pickle.load(sys.stdin.buffer)
     choose_device(1)
     prepare_adoption(work)
     found: WorkerSummary | str
