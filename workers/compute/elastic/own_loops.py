@@ -69,9 +69,9 @@ class OwnLoopGuard:
         @wraps(call)
         def watch(*args: Any, **kwargs: Any) -> Any:
             optimizers = filter(self._is_guarded, self._optimizers)
-            before = [(item, item.asnumpy().tobytes()) for each in optimizers for item in _list_witnesses(each)]
+            before = [(item, _read(item)) for each in optimizers for item in _list_witnesses(each)]
             result = call(*args, **kwargs)
-            if any(item.asnumpy().tobytes() != value for item, value in before):
+            if any(_read(item) != value for item, value in before):
                 self._refuse()
             return result
 
@@ -81,8 +81,15 @@ class OwnLoopGuard:
         self._script.refuse(Reason.of("elastic_own_loop", where=self._script.name_caller()))
 
 
+def _read(witness: Parameter) -> bytes:
+    """Only a step counter can be uninitialized here, and it starts at 0."""
+    return witness.asnumpy().tobytes() if witness.init is None else bytes(witness.nbytes)
+
+
 def _list_witnesses(optimizer: nn.Cell) -> list[Parameter]:
     """Return a few small parameters that a step changes. Reading an uninitialized one would change later seeds."""
+    if type(optimizer).construct.__module__.startswith("mindspore.nn.optim."):
+        return [optimizer.global_step]  # the weights also change without a step, as when an average is swapped in
     counters = [item for item in optimizer.get_parameters(expand=False) if item.size == 1][:4]
     weights = sorted(optimizer.parameters, key=lambda item: item.size)[:2]
     return [item for item in (*counters, *weights) if item.init is None]
