@@ -178,6 +178,60 @@ def test_an_own_loop_is_refused_at_its_first_step_despite_a_bare_except(tmp_path
     assert not [log for log in tmp_path.rglob("*.log") if "made a step" in log.read_text()]
 
 
+SWAPPING = """
+import workers
+
+norms = []
+matrices[0].register_hook(lambda gradient: norms.append(gradient.norm()))
+others[0].register_hook(lambda gradient: gradient * 0.5)
+model.train(1, data)
+averages = optimizer.parameters.clone("average", "zeros")
+weights = optimizer.parameters
+each = ms.ops.HyperMap()
+
+@ms.jit
+def swap():
+    return each(ms.ops.assign, weights, averages)
+
+swap()
+Path("swapped.txt").write_text(str(float(matrices[0].abs().sum()) + workers.COUNT))
+"""
+UNFREEZING = """
+schedule = {{"is_frozen": True}}
+handle = matrices[0].register_hook(lambda gradient: gradient * 0 if schedule["is_frozen"] else gradient)
+
+class Unfreezing(ms.Callback):
+    def on_train_step_end(self, context):
+        {change}
+
+model.train(1, data, [Unfreezing()])
+"""
+
+
+def write_project(tmp_path, ending):
+    project = shutil.copytree(PROJECT, tmp_path / "project")
+    (project / "train.py").write_text((PROJECT / "train.py").read_text().partition("if args.fit:")[0] + ending)
+    return project
+
+
+def test_a_script_may_have_a_workers_module_and_a_recording_hook_and_swap_its_weights_afterwards(tmp_path):
+    project = write_project(tmp_path, SWAPPING)
+    (project / "workers.py").write_text("COUNT = 2")
+    run = train_elastic(tmp_path, "--mode pynative --reduce none", workers=2, project=project)
+    assert read_files(tmp_path)["swapped.txt"] == b"2.0"
+    [note] = (note for note in run.reports[0].notes if has_code(note, "elastic_stateful_hook"))
+    assert "weight" in note
+    assert "bias" not in note
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("change", ["handle.remove()", "schedule['is_frozen'] = False"])
+def test_a_callback_that_changes_a_gradient_hook_is_refused(tmp_path, change):
+    project = write_project(tmp_path, UNFREEZING.format(change=change))
+    with pytest.raises(LocalFailed, match="a callback changed (gradient_hooks|__main__.schedule)"):
+        train_elastic(tmp_path, "--mode pynative", project=project)
+
+
 def test_a_bare_except_cannot_ignore_the_refusal_of_a_second_call(tmp_path):
     project = shutil.copytree(PROJECT, tmp_path / "project")
     with (project / "train.py").open("a") as file:

@@ -1,11 +1,13 @@
 """The gradient hooks of a script's parameters. They run in the network's backward pass, and not again in the update."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import mindspore as ms
 from mindspore import Parameter, Tensor
+
+from workers.compute.elastic.observers import is_observing_hook, may_keep_values
 
 Hook = Callable[[Tensor], Tensor | None]
 
@@ -21,6 +23,23 @@ class _Switch:
 _SWITCH = _Switch()
 
 
+class GradientHooks:
+    """The script's hooks on some parameters. MindSpore keeps them in native code, where no traversal finds them."""
+
+    def __init__(self, parameters: Iterable[Parameter]) -> None:
+        self._parameters = list(parameters)
+
+    def list_modifying(self) -> list[Hook]:
+        """Return the hooks that may change a gradient."""
+        wrappers = (each for item in self._parameters for each in item.hooks())
+        return [each.muster_hook for each in wrappers if not getattr(each, "muster_observes", True)]
+
+    def name_stateful(self) -> list[str]:
+        """Name the parameters with a hook whose result depends on the calls that it gets."""
+        pairs = ((item, getattr(each, "muster_hook", each)) for item in self._parameters for each in item.hooks())
+        return list(dict.fromkeys(item.name for item, hook in pairs if may_keep_values(hook)))
+
+
 def intercept_hooks() -> None:
     """Make `muting_hooks` apply to all hooks that are registered on parameters from now on."""
     register = Parameter.register_hook
@@ -31,6 +50,7 @@ def intercept_hooks() -> None:
                 return gradient
             return hook_fn(gradient)
 
+        vars(run_hook).update(muster_hook=hook_fn, muster_observes=is_observing_hook(hook_fn, ()))
         return register(parameter, run_hook)
 
     Parameter.register_hook = register_hook

@@ -35,6 +35,23 @@ def is_observing_hook(hook: Any, read_names: Collection[str]) -> bool:
     return not any(_may_change(node, arguments, read_names) for node in ast.walk(definition))
 
 
+def may_keep_values(hook: Any) -> bool:
+    """Return whether a hook records a value, or assigns to anything but its arguments and local variables."""
+    function = hook if inspect.isroutine(hook) else type(hook).__call__
+    function = getattr(function, "__func__", function)
+    definition = _parse_function(function)
+    if definition is None:
+        return False
+    local = {*function.__code__.co_varnames} - {"self"}
+    return any(_keeps_value(node, local) for node in ast.walk(definition))
+
+
+def _keeps_value(node: ast.AST, local: set[str]) -> bool:
+    if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+        return getattr(node.value, "id", "") not in local
+    return isinstance(node, ast.Global | ast.Nonlocal) or _name_call(node) in RETURN_NOTHING
+
+
 def _parse_function(function: Any) -> ast.FunctionDef | ast.Lambda | None:
     if not isinstance(function, FunctionType) or not Path(function.__code__.co_filename).is_file():
         return None

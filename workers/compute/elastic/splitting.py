@@ -36,6 +36,7 @@ from workers.compute.elastic.comparison import (
     restoring,
     run_uncompiled,
 )
+from workers.compute.elastic.gradient_hooks import GradientHooks
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
@@ -156,6 +157,8 @@ class CellSplitter:
         # MindSpore then names each parameter by its path. Muster's paths differ, and are part of the weights' hash.
         if shared := [name for name, count in counts.items() if count > 1]:
             yield Reason.of("elastic_shared_names", where=self._where, names=abridge(shared))
+        if hooked := GradientHooks(self._weights).name_stateful():
+            yield Reason.of("elastic_stateful_hook", where=self._where, names=abridge(hooked))
         tables = find_sparse_tables([self.network])
         if lazy := [name for name in sorted(tables) if has_lazy_rows(self._cell, [name])]:
             yield Reason.of("elastic_repeated_ids", where=self._where, names=abridge(lazy))

@@ -25,6 +25,7 @@ from mindspore import dataset as ds
 
 from workers.common.messages.reason import Reason
 from workers.compute.elastic.callbacks import CallbackLoop
+from workers.compute.elastic.gradient_hooks import GradientHooks
 from workers.compute.elastic.interception import TrainCall
 from workers.compute.elastic.observers import is_observing_hook
 from workers.compute.elastic.readings import (
@@ -98,6 +99,7 @@ class TrainingObjects:
     def begin(self, loop: CallbackLoop) -> None:
         """Begin to watch, on the rank that runs the callbacks."""
         roots = self._roots | {"network": loop.network, "dropout": (*REPLACED.values(),), "os.environ": os.environ}
+        roots["gradient_hooks"] = GradientHooks(self._roots["train_network"].get_parameters())
         self.graph = ObjectGraph(roots, _describe_training)
         self.names = list_names_in_code(self.graph)
         """The names and string constants in the user's code that the training can run."""
@@ -293,6 +295,8 @@ def describe_outline(item: Any) -> Node:
 
 def _describe_shared(item: Any) -> Node | None:
     """Return the node of a value that a script shares with the workers of its pipeline, such as the epoch."""
+    if isinstance(item, GradientHooks):  # shared with MindSpore's native code
+        return Node((State(item.list_modifying),))
     if isinstance(item, threading.Event | synchronize.Event):
         return Node((State(lambda: {"is_set": item.is_set()}),))
     if isinstance(item, SHARED_ARRAYS):
