@@ -9,30 +9,30 @@ from typing import Any, Self
 
 from service import presence
 from service.control.state.observation import Capacity, Node
-from service.store.audit_log import AuditLogStore
-from service.store.autoscaling import AutoscalingStore
-from service.store.capacity import CapacityStore
-from service.store.cleanup import CleanupStore
-from service.store.cordons import CordonStore
+from service.store.access.audit_log import AuditLogStore
+from service.store.access.identity import IdentityStore
+from service.store.access.secrets import SecretStore
 from service.store.disks import DiskMonitor, Purpose
-from service.store.drills import DrillStore
 from service.store.engine import Engines
-from service.store.fingerprints import FingerprintStore
-from service.store.identity import IdentityStore
-from service.store.profiles import ProfileStore
-from service.store.queries import Queries
-from service.store.queue import QueueStore
-from service.store.requests import RequestStore
-from service.store.secrets import SecretStore
-from service.store.sweeps import SweepStore
-from service.store.teams import TeamStore
-from service.store.usage import UsageStore
-from service.store.webhook_outbox import DeliveryOutbox
-from service.store.webhooks import WebhookStore
+from service.store.job_state.cleanup import CleanupStore
+from service.store.job_state.drills import DrillStore
+from service.store.job_state.profiles import ProfileStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.queue import QueueStore
+from service.store.job_state.requests import RequestStore
+from service.store.job_state.sweeps import SweepStore
+from service.store.job_state.webhook_outbox import DeliveryOutbox
+from service.store.job_state.webhooks import WebhookStore
+from service.store.resources.autoscaling import AutoscalingStore
+from service.store.resources.capacity import CapacityStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.teams import TeamStore
+from service.store.resources.usage import UsageStore
+from service.store.telemetry.fingerprints import FingerprintStore
+from workers.common.storage.artifacts.object_uploads import ObjectUploads
+from workers.common.storage.artifacts.uploads import FolderUploads, UploadStore
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Storage
-from workers.common.storage.object_uploads import ObjectUploads
-from workers.common.storage.uploads import FolderUploads, UploadStore
 from workers.common.wire.hub_access import HubAccess
 from workers.isolation.config import NodeIsolation
 

@@ -46,7 +46,7 @@ def list_changed_files(root: Path) -> tuple[str, ...]:
 def list_subjects(files: tuple[str, ...]) -> set[str]:
     """Return the names of the changed source modules and of their packages."""
     paths = [PurePosixPath(file) for file in files if file.partition("/")[0] in SOURCE_FOLDERS]
-    return {name for path in paths for name in (path.stem, path.parent.name)} - {"__init__", *SOURCE_FOLDERS}
+    return {name for path in paths for name in (path.stem, *path.parent.parts)} - {"__init__", *SOURCE_FOLDERS}
 
 
 def is_touched(test: str, packages: Collection[str], files: tuple[str, ...]) -> bool:

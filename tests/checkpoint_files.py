@@ -2,7 +2,7 @@
 
 from workers.common.errors import CorruptFile
 from workers.common.messages.reason import Reason
-from workers.common.storage.verifying import verify_files
+from workers.common.storage.checkpoints.verifying import verify_files
 
 
 def why_broken(storage, checkpoint):

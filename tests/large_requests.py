@@ -25,7 +25,7 @@ from api.rest.routes.login import MAX_FORM_BYTES
 from api.rest.routes.submit import MAX_YAML_NODES
 from workers.common.jobfolder import bundle, python_syntax
 from workers.common.spec.validation import MAX_LABELS
-from workers.common.storage.uploads import MAX_CHUNK_BYTES
+from workers.common.storage.artifacts.uploads import MAX_CHUNK_BYTES
 
 Json = dict[str, Any]
 COUNT = body_limits.MAX_FIELD_VALUES - 100

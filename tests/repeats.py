@@ -146,7 +146,7 @@ MECHANISMS = {
             "e2e/test_early_stopping.py::test_the_best_checkpoint_outlives_retention_and_starts_a_longer_job",
         ],
         sample=SERVICE,
-        packages=["service/admission/", "workers/rank/evaluating.py"],
+        packages=["service/admission/", "workers/rank/features/evaluating.py"],
     ),
     "A planning job profiles a program": Mechanism(
         always=["e2e/test_memory_limits.py::test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more"],

@@ -39,16 +39,16 @@ from workers.common.local_spec import (
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
 from workers.common.spec.model import JobFields
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, retire, select_kept
+from workers.common.storage.checkpoints.verifying import find, find_best_step, find_survivor, supersedes
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_summaries, retire, select_kept
 from workers.common.storage.retrying import locate_client
-from workers.common.storage.verifying import find, find_best_step, find_survivor, supersedes
 from workers.common.wire.frames import read_frame, send_frame, unpack
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
 from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict, merge_notes
 from workers.conformance.recordings import read_verdicts
 from workers.data.cache import FOLDER_VARIABLE, find_cache_root
-from workers.data.outputs import list_output_files
+from workers.data.files.outputs import list_output_files
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
 from workers.host.hccl import may_use_hccl, read_node_status, set_hccl_scope

@@ -19,7 +19,7 @@ from .common.errors import ProgramError
 from .common.messages.reason import Reason
 from .kernels.series import compute_cos
 from .numerics.averaging import check_decay
-from .numerics.lr_schedule import Schedule
+from .numerics.policies.lr_schedule import Schedule
 from .rank_hooks import RankHooks
 from .weights.huggingface.declaration import HuggingFace
 

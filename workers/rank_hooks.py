@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from .numerics.expert_load import ExpertLoad
+from .numerics.policies.expert_load import ExpertLoad
 
 if TYPE_CHECKING:
     from .weights.huggingface.extension import ExtendedModel

@@ -10,7 +10,7 @@ from api.doctor.report import Result
 from service.clock import utc_now
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.hccl_records import write_record
+from workers.common.storage.artifacts.hccl_records import write_record
 from workers.common.wire.hccl import COMMANDS, CheckedScope, HcclRecord
 
 MAY_BE_INCONCLUSIVE = "hccl_speed", "hccl_abort"

@@ -35,9 +35,15 @@ from workers.common.spec.coercion import MAX_NUMBER, CheckpointStep, Name, Timeo
 from workers.common.spec.errors import CROSS_FIELD
 from workers.common.spec.model import JobSpec, Priority, Section
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.numerics.blending import Quotas, create_blend, find_change
-from workers.numerics.lr_schedule import DECAYING, RemainingSchedule, Schedule, count_cooldown_steps, count_warmup_steps
+from workers.numerics.policies.lr_schedule import (
+    DECAYING,
+    RemainingSchedule,
+    Schedule,
+    count_cooldown_steps,
+    count_warmup_steps,
+)
 from workers.recipes.finetune.parsing import read_params
 from workers.recipes.finetune.settings import Params
 

@@ -11,8 +11,8 @@ from api.finetune.report import Plan
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.lineage import Checkpoint, frozen_folder, is_kept_step
-from workers.numerics.lr_schedule import count_cooldown_steps
+from workers.common.storage.checkpoints.lineage import Checkpoint, frozen_folder, is_kept_step
+from workers.numerics.policies.lr_schedule import count_cooldown_steps
 from workers.recipes.finetune.options import PRETRAIN
 from workers.recipes.finetune.parsing import read_params
 

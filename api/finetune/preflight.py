@@ -18,7 +18,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
 from workers.data.rollouts import check_groups, choose_batch_size
-from workers.numerics.lr_schedule import check_warmup
+from workers.numerics.policies.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives import select_objective
 from workers.recipes.finetune.parsing import read_params, require_context

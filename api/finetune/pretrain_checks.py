@@ -14,7 +14,7 @@ from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
-from workers.numerics.lr_schedule import RemainingSchedule
+from workers.numerics.policies.lr_schedule import RemainingSchedule
 from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.pretraining import describe_new_model, read_vocab_size, require_tokenizer
 from workers.recipes.finetune.settings import Params

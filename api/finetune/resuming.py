@@ -8,8 +8,8 @@ from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
 from workers.common.jobfolder import bundle, stored_recipe
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
-from workers.common.storage.lineage import Checkpoint
-from workers.numerics.lr_schedule import RemainingSchedule, Schedule
+from workers.common.storage.checkpoints.lineage import Checkpoint
+from workers.numerics.policies.lr_schedule import RemainingSchedule, Schedule
 from workers.recipes.finetune.components import select_schedule_options
 from workers.recipes.finetune.models.config import QUERIES_AND_VALUES
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, drop_nulls, list_options

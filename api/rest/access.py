@@ -10,8 +10,8 @@ from api.rest.audit_log import READ_METHODS, annotate_audit_log
 from api.rest.problems import Problem
 from service.control.state.teams import DEFAULT_TEAM
 from service.errors import NotFound
-from service.store.queries import JobHead
-from service.store.tokens import TeamRole
+from service.store.access.tokens import TeamRole
+from service.store.job_state.queries import JobHead
 from workers.common.messages.reason import Reason
 
 READER = "reader"

@@ -10,7 +10,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from service.backend import Backend
 from service.errors import StoreUnavailable
-from service.store.audit_log import AuditLogEntry
+from service.store.access.audit_log import AuditLogEntry
 
 log = structlog.get_logger()
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})

@@ -23,8 +23,8 @@ from api.rest.batching import BatchedLookup
 from api.rest.problems import Problem
 from api.rest.public_url import get_root, strip_port
 from service.control.state.teams import DEFAULT_TEAM
-from service.store.identity import IdentityStore
-from service.store.tokens import TOKEN, TOKEN_ID
+from service.store.access.identity import IdentityStore
+from service.store.access.tokens import TOKEN, TOKEN_ID
 from workers.common.messages.reason import Reason
 
 OIDC_PATH = "/login/oidc"

@@ -9,9 +9,9 @@ from api.rest.problems import Problem
 from service.backend import Backend
 from workers.common.errors import CorruptFile, StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.deferred import complete_copies
-from workers.common.storage.index import is_indexed
-from workers.common.storage.lineage import (
+from workers.common.storage.checkpoints.deferred import complete_copies
+from workers.common.storage.checkpoints.index import is_indexed
+from workers.common.storage.checkpoints.lineage import (
     Broken,
     Checkpoint,
     key,
@@ -19,7 +19,7 @@ from workers.common.storage.lineage import (
     read_summaries,
     select_valid_checkpoints,
 )
-from workers.common.storage.verifying import find, find_best_step, is_damage, verify_files
+from workers.common.storage.checkpoints.verifying import find, find_best_step, is_damage, verify_files
 
 
 def require_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint:

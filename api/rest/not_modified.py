@@ -9,7 +9,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.rest.batching import BatchedLookup
 from service.errors import StoreUnavailable
-from service.store.queries import JobHead
+from service.store.job_state.queries import JobHead
 
 JOBS = "/v1/jobs/"
 

@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field
 
 from api.rest.schemas import RequestBody
 from service.proxies import DIRECT, is_local_url
-from service.store.tokens import TeamRole
+from service.store.access.tokens import TeamRole
 from service.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import UNSET_DIFFERS, Name, Timeout

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from api.rest.oidc import Claims, OidcConfig, SignInRejected
 from api.rest.user_names import check_unreserved
-from service.store.tokens import TeamRole
+from service.store.access.tokens import TeamRole
 from workers.common.spec.coercion import normalize_name
 
 GOOGLE = "https://accounts.google.com"

@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 
 from api.rest.body_limits import BodyRefused
 from service.errors import Conflict, InvalidFields, NotFound, ServiceError, StoreUnavailable, StoreUnwritable
-from service.store.secrets import NotSecretOwner
+from service.store.access.secrets import NotSecretOwner
 from workers.common.errors import StorageError
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.bundle import BundleError
@@ -26,7 +26,7 @@ from workers.common.spec.errors import (
     to_json_scalar,
 )
 from workers.common.spec.validation import convert_error
-from workers.common.storage.uploads import UploadRejected
+from workers.common.storage.artifacts.uploads import UploadRejected
 
 log = structlog.get_logger()
 MEDIA = "application/problem+json"

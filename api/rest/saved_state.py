@@ -32,7 +32,7 @@ from service.presence import SAVED_DATABASES
 from service.settings import LOOPBACK, Settings
 from service.store.archive import MAIN
 from service.store.engine import disposing, open_databases
-from service.store.references import ReferenceStore
+from service.store.recovery.references import ReferenceStore
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_home_storage

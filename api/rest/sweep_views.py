@@ -16,8 +16,8 @@ from service.control.sweep import (
     measure_progress,
     rank_trials,
 )
+from service.store.job_state.sweeps import read_job_reason, read_run, read_schedule
 from service.store.rows import columns_of
-from service.store.sweeps import read_job_reason, read_run, read_schedule
 from workers.common.messages.reason import NOTHING, Json, Reason
 
 

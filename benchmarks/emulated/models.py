@@ -6,7 +6,7 @@ from math import prod
 from pathlib import Path
 
 from benchmarks.report import Json
-from workers.common.storage.index import TensorSpec, build_header
+from workers.common.storage.checkpoints.index import TensorSpec, build_header
 
 Shapes = dict[str, tuple[int, ...]]
 COMMON = {"dtype": "bfloat16", "tie_word_embeddings": False, "max_position_embeddings": 32768}

@@ -21,8 +21,8 @@ from tests.cann.passes import passing_doctor
 from tests.cann.traces import Trace
 from workers.common.local_spec import read_spec
 from workers.common.spec.model import JobFields
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import survey_key
 from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import MemoryBudget
 from workers.local import LocalRank, LocalRun

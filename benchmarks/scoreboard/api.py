@@ -21,7 +21,7 @@ from benchmarks.scoreboard.model import Request, Result
 from benchmarks.service import THIS_TREE, prepare_trees, run_in_tree
 from service.settings import load_settings, read_token
 from service.store.engine import open_engine
-from service.store.storage_usage import StorageUsageStore
+from service.store.job_state.storage_usage import StorageUsageStore
 from tests.migrations.releases import build_environment
 
 ROUNDS = 3

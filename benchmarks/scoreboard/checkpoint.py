@@ -17,8 +17,8 @@ from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 from benchmarks.repeats import alternate
 from benchmarks.scoreboard.model import Request, Result
 from workers.common.storage.backends import open_storage
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.loading import load_newest
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.numerics.state import Array
 
 TENSORS = 125

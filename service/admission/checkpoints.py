@@ -6,15 +6,15 @@ verify the rest.
 
 from collections.abc import Iterable
 
-from service.store.checkpoints import CheckpointRow
+from service.store.job_state.checkpoints import CheckpointRow
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import StartFrom
-from workers.common.storage.deferred import complete_copies
+from workers.common.storage.checkpoints.deferred import complete_copies
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, select_valid_checkpoints
+from workers.common.storage.checkpoints.verifying import Report, find
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
-from workers.common.storage.verifying import Report, find
 
 MAX_VERIFIED_BYTES = 64 << 20
 

@@ -18,7 +18,7 @@ from workers.common.spec.errors import field_error, limit_errors
 from workers.common.spec.model import StartFrom
 from workers.common.spec.secret_names import check_clashes
 from workers.common.spec.validation import SpecDraft, check_labels, check_resources
-from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.numerics.sampling import Sampling
 
 

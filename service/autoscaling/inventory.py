@@ -9,7 +9,7 @@ import structlog
 from service.control.provisioning.instances import update_inventory
 from service.control.state.workers import InstanceOrders, Inventory, ListedInstance, Provider
 from service.errors import StoreUnavailable
-from service.store.autoscaling import AutoscalingStore
+from service.store.resources.autoscaling import AutoscalingStore
 
 REFRESH_INTERVAL = timedelta(seconds=20)
 """How often an unchanged list is stored, to show that it is current."""

@@ -9,9 +9,9 @@ from service.autoscaling.inventory import InventoryKeeper
 from service.clock import utc_now
 from service.cluster.autoscaler import ProviderLoop
 from service.settings import Settings
-from service.store.autoscaling import AutoscalingStore
+from service.store.access.join_tokens import JoinTokenStore
 from service.store.engine import open_databases
-from service.store.join_tokens import JoinTokenStore
+from service.store.resources.autoscaling import AutoscalingStore
 
 TOKEN_LIFETIME = timedelta(hours=1)
 """The lifetime of a launch's join token, unless the join timeout is longer."""

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from service.control.scheduling.claims import Claim, Offer
 from service.control.state.observation import SealSeen
-from service.store.jobs import Versioned
+from service.store.job_state.jobs import Versioned
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.health.drill import Drill, Strike, is_over, plan_next_fault
 from service.control.state.job import Snapshot
-from service.store.drills import DrillStore
+from service.store.job_state.drills import DrillStore
 
 READ_INTERVAL = timedelta(seconds=0.5)
 

@@ -12,8 +12,8 @@ from service.control.state.job import Snapshot
 from service.control.state.observation import Reporting, SealSeen, Seen
 from service.controller.resumption import seal_after_rows
 from service.controller.stores import Stores
-from service.store.jobs import JobStore
-from workers.common.storage.lineage import Broken, Checkpoint, key, read_summaries, retired_key
+from service.store.job_state.jobs import JobStore
+from workers.common.storage.checkpoints.lineage import Broken, Checkpoint, key, read_summaries, retired_key
 
 log = structlog.get_logger()
 

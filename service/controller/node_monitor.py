@@ -39,7 +39,7 @@ from service.control.health.witnesses import (
 from service.control.policies.stragglers import find_stragglers, has_lasted
 from service.control.state.job import Snapshot
 from service.control.state.observation import Capacity, Node, Reporting, Seen
-from service.store.cordons import CordonStore
+from service.store.resources.cordons import CordonStore
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Health
 

@@ -11,8 +11,8 @@ from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Json
+from workers.common.storage.checkpoints.lineage import read_result
 from workers.common.storage.disks import names_disk
-from workers.common.storage.lineage import read_result
 
 RESULT_LIFETIME = timedelta(seconds=5)
 """How long a read from an object store is reused while the job's hosts do not change."""

@@ -8,7 +8,7 @@ from service.cluster.port import Cluster
 from service.control.profile import EndProfile, Profile, StartProfile, next_profile_action
 from service.control.state.job import Snapshot
 from service.control.state.observation import Seen
-from service.store.profiles import ProfileStore
+from service.store.job_state.profiles import ProfileStore
 
 READ_INTERVAL = timedelta(seconds=0.5)
 

@@ -54,7 +54,7 @@ from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
 from service.controller.work_queue import INITIAL_BACKOFF, WorkQueue
 from service.errors import Fenced, LeaseLost, StoreUnavailable, StoreUnwritable
-from service.store.jobs import Versioned
+from service.store.job_state.jobs import Versioned
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.codes import Code

@@ -21,9 +21,9 @@ from service.control.state.observation import HostSeen, Reporting, Seen
 from service.controller.resumption import seal_after_rows
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StorageMismatch, StoreUnavailable
-from service.store.continuation import CONTINUATION
+from service.store.job_state.continuation import CONTINUATION
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Checkpoint, Entry, read_summaries, select_valid_checkpoints
+from workers.common.storage.checkpoints.lineage import Checkpoint, Entry, read_summaries, select_valid_checkpoints
 from workers.common.wire.reports import HostReport, Record
 from workers.common.wire.untrusted import check_records
 

@@ -16,13 +16,14 @@ from service.control.state.job import Generation, Snapshot
 from service.control.state.membership import find_trained_ranks
 from service.control.state.observation import Seen
 from service.controller.stores import Stores
-from service.store.checkpoints import CheckpointRow
+from service.store.job_state.checkpoints import CheckpointRow
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, abridge, kinds_in
-from workers.common.storage.deferred import complete_copies
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import (
+from workers.common.storage.artifacts.workspace import StoredWorkspace
+from workers.common.storage.artifacts.workspace_versions import has_version
+from workers.common.storage.checkpoints.deferred import complete_copies
+from workers.common.storage.checkpoints.lineage import (
     Checkpoint,
     Seal,
     find_last_stored,
@@ -35,9 +36,8 @@ from workers.common.storage.lineage import (
     select_valid_checkpoints,
     skip_unknown_numbers,
 )
-from workers.common.storage.verifying import FileCheck, check_files
-from workers.common.storage.workspace import StoredWorkspace
-from workers.common.storage.workspace_versions import has_version
+from workers.common.storage.checkpoints.verifying import FileCheck, check_files
+from workers.common.storage.interface import Storage
 
 MAX_UNVERIFIED_GAP = 1000
 """The furthest that a reported lineage number may be above the previous one. Each number between needs a request."""

@@ -19,11 +19,11 @@ from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StorageMismatch, StoreUnavailable
-from service.store.checkpoints import CheckpointRow
+from service.store.job_state.checkpoints import CheckpointRow
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Checkpoint, read_summaries, select_kept
-from workers.common.storage.verifying import find_survivor, supersedes
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, select_kept
+from workers.common.storage.checkpoints.verifying import find_survivor, supersedes
 
 RETRY_INTERVAL = timedelta(seconds=5)
 

@@ -17,7 +17,7 @@ from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
 from service.controller.cache import JobCache
 from service.controller.stores import Stores
-from service.store.jobs import QueueRow, Versioned
+from service.store.job_state.jobs import QueueRow, Versioned
 
 CONFIG_INTERVAL = timedelta(seconds=0.5)
 USAGE_INTERVAL = timedelta(minutes=1)

@@ -6,7 +6,7 @@ from service.clock import IntervalTimer
 from service.control.state.job import TERMINAL, GenerationState, HostState, Snapshot
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Seen
 from service.store.disks import SCRATCH_KEY
-from service.store.jobs import JobStore, RankRow
+from service.store.job_state.jobs import JobStore, RankRow
 
 NODE_STATUS_INTERVAL = timedelta(seconds=2)
 """Interval for rewriting unchanged node rows. Their timestamp is the controller's heartbeat."""

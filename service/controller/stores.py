@@ -8,21 +8,21 @@ from typing import Self
 
 from service.controller.storage_tasks import InlineExecutor, StoragePending, StorageTasks
 from service.housekeeping.deletion import Deleter
-from service.store.autoscaling import AutoscalingStore
-from service.store.bulk import BulkStore
-from service.store.capacity import CapacityStore
-from service.store.checkpoints import CheckpointStore
-from service.store.continuation import ContinuationStore
-from service.store.cordons import CordonStore
-from service.store.drills import DrillStore
+from service.store.access.secrets import SecretStore
 from service.store.engine import Engines
-from service.store.jobs import JobStore
-from service.store.profiles import ProfileStore
-from service.store.retention import RetentionStore
-from service.store.secrets import SecretStore
-from service.store.sweeps import SweepStore
-from service.store.teams import TeamStore
-from service.store.usage import UsageStore
+from service.store.job_state.checkpoints import CheckpointStore
+from service.store.job_state.continuation import ContinuationStore
+from service.store.job_state.drills import DrillStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.profiles import ProfileStore
+from service.store.job_state.retention import RetentionStore
+from service.store.job_state.sweeps import SweepStore
+from service.store.resources.autoscaling import AutoscalingStore
+from service.store.resources.capacity import CapacityStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.teams import TeamStore
+from service.store.resources.usage import UsageStore
+from service.store.telemetry.bulk import BulkStore
 from workers.common.errors import StorageError
 from workers.common.storage.interface import Storage
 from workers.common.storage.threads import DaemonExecutor

@@ -11,7 +11,7 @@ from service.diagnosis.replays import require_reproducible
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import GLOBAL_BATCH, MICRO_BATCH
 from workers.common.messages.reason import Json, Reason, abridge
-from workers.common.storage.replays import describe
+from workers.common.storage.artifacts.replays import describe
 from workers.common.wire.fingerprints import Fingerprint, list_unequal
 from workers.numerics.numeric_class import list_platform_changes
 

@@ -16,7 +16,8 @@ from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout
-from workers.common.storage.lineage import (
+from workers.common.storage.artifacts.replays import ReplayRequest, describe, encode_request, report_key, request_key
+from workers.common.storage.checkpoints.lineage import (
     Checkpoint,
     encode_manifest,
     key,
@@ -26,7 +27,6 @@ from workers.common.storage.lineage import (
     relocate_inputs,
     select_valid_checkpoints,
 )
-from workers.common.storage.replays import ReplayRequest, describe, encode_request, report_key, request_key
 
 MAX_SEGMENTS = 16
 """The most jobs that one verification submits."""

@@ -7,10 +7,9 @@ a copy or a restore may be under way. docs/decisions/fault-tolerance.md lists th
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from service.store.checkpoints import CheckpointStore
-from workers.common.storage.completions import delete_completions
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import (
+from service.store.job_state.checkpoints import CheckpointStore
+from workers.common.storage.artifacts.completions import delete_completions
+from workers.common.storage.checkpoints.lineage import (
     Checkpoint,
     Entry,
     Seal,
@@ -21,6 +20,7 @@ from workers.common.storage.lineage import (
     retire,
     select_obsolete_seals,
 )
+from workers.common.storage.interface import Storage
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ They pass through the database first, so that the controller acknowledges record
 """
 
 from service.backend import Backend
-from workers.common.storage.fingerprints import put_details
+from workers.common.storage.artifacts.fingerprints import put_details
 
 
 def list_due_blocks(back: Backend) -> dict[str, list[int]]:

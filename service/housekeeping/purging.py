@@ -8,14 +8,14 @@ from service.backend import Backend
 from service.control.lifecycle.retention import RetentionClock
 from service.housekeeping.deletion import Deleter
 from service.settings import Settings
-from service.store.cleanup import Tombstone
+from service.store.job_state.cleanup import Tombstone
 from workers.common.jobfolder import bundle
 from workers.common.spec.model import DIGEST
+from workers.common.storage.artifacts.uploads import list_retained
 from workers.common.storage.config import CONFIG_FILE, Timeouts, load_config
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Storage
 from workers.common.storage.multipart import abort_uploads
-from workers.common.storage.uploads import list_retained
 
 TOMBSTONE_LIFETIME = timedelta(days=30)
 MAX_WRITE_DURATION = timedelta(days=1)

@@ -15,9 +15,9 @@ from service.control.lifecycle.retention import (
 )
 from service.errors import Conflict, NotFound
 from service.housekeeping.deletion import Deleter
-from service.store.retention import RetentionRules
-from workers.common.storage.lineage import key
-from workers.common.storage.verifying import find_intermediate
+from service.store.job_state.retention import RetentionRules
+from workers.common.storage.checkpoints.lineage import key
+from workers.common.storage.checkpoints.verifying import find_intermediate
 
 log = structlog.get_logger()
 

@@ -13,10 +13,10 @@ from typing import Any
 from service.backend import Backend
 from service.errors import StoreUnwritable
 from service.housekeeping.purging import locate_tensorboard
-from service.store.storage_usage import Sizes, StoredJob
+from service.store.job_state.storage_usage import Sizes, StoredJob
 from workers.common.jobfolder import bundle
-from workers.common.storage.lineage import checkpoint_folders, folder
-from workers.common.storage.uploads import data_key
+from workers.common.storage.artifacts.uploads import data_key
+from workers.common.storage.checkpoints.lineage import checkpoint_folders, folder
 
 CATEGORIES = ("checkpoints", "files", "bundles", "data", "logs")
 SETTLING_TIME = timedelta(minutes=1)

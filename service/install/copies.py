@@ -32,8 +32,8 @@ def refuse_second_service(settings: Settings) -> None:
     """Raise Unsupported if a controller on another host leads the PostgreSQL database that `muster up` would use."""
     if not settings.database:
         return
-    from service.store.backup import find_leader  # deferred, because every CLI command imports this module
     from service.store.lease import LEASE_DURATION
+    from service.store.recovery.backup import find_leader  # deferred, because every CLI command imports this module
 
     def is_free() -> bool:
         return find_leader(settings.database) in (None, socket.gethostname())

@@ -15,9 +15,9 @@ from service.presence import refuse_second_host
 from service.settings import Settings
 from service.store.archive import MAIN
 from service.store.engine import disposing, open_engine
-from service.store.moving import move_database, upgrade_sources
 from service.store.ownership import OwnershipStore, read_marker
-from service.store.transfer import Progress
+from service.store.recovery.moving import move_database, upgrade_sources
+from service.store.recovery.transfer import Progress
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root

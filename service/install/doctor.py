@@ -22,12 +22,12 @@ from service.install.secret_files import RAY_TOKEN, ROLE_TOKENS, is_mounted
 from service.install.storage_setup import SERVICE_TIMEOUTS
 from service.presence import advise_start, is_launched_here
 from service.settings import Settings
+from service.store.access.identity import IdentityStore, describe_open_oidc, describe_unlimited_oidc
 from service.store.engine import open_engine, reading
-from service.store.identity import IdentityStore, describe_open_oidc, describe_unlimited_oidc
+from service.store.job_state.queries import Queries
 from service.store.lease import clock
-from service.store.queries import Queries
-from service.store.references import ReferenceStore
-from service.store.teams import TeamStore
+from service.store.recovery.references import ReferenceStore
+from service.store.resources.teams import TeamStore
 from workers.common.errors import StorageError, UnfitNode
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import CONFIG_FILE, find_root

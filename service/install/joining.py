@@ -20,9 +20,9 @@ from service.install.storage_setup import SERVICE_TIMEOUTS
 from service.settings import Settings, load_settings, read_token, write_private
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.hccl_records import JOINED_STORAGE
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
-from workers.common.storage.hccl_records import JOINED_STORAGE
 from workers.common.storage.interface import Storage
 from workers.isolation.config import Isolation
 

@@ -38,17 +38,17 @@ from service.install.reconciliation import catch_up
 from service.install.restore import Section, reconcile
 from service.settings import Settings, in_url, service_mark
 from service.store.archive import MAIN
-from service.store.backup import load_databases, save_databases
-from service.store.continuation import ContinuationStore
 from service.store.engine import disposing, open_engine
-from service.store.jobs import JobStore
+from service.store.job_state.continuation import ContinuationStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.logs import Wanted
 from service.store.ownership import OwnershipStore
-from service.store.queries import Queries
-from service.store.references import JobFiles, ReferenceStore
+from service.store.recovery.backup import load_databases, save_databases
+from service.store.recovery.references import JobFiles, ReferenceStore
 from service.store.repository import Rows
-from service.store.requests import RequestStore
+from service.store.telemetry.logs import Wanted
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root

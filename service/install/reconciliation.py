@@ -13,15 +13,14 @@ from pathlib import Path
 from time import monotonic
 
 from service.control.state.job import Phase
-from service.store.references import JobFiles, References, ReferenceStore
-from service.store.secret_key import KEY_FILE, load_key
-from service.store.secrets import label_secret
+from service.store.access.secret_key import KEY_FILE, load_key
+from service.store.access.secrets import label_secret
+from service.store.recovery.references import JobFiles, References, ReferenceStore
 from service.webhooks.encryption import decrypt_endpoint
 from workers.common.jobfolder import bundle
 from workers.common.spec.model import DIGEST
-from workers.common.storage.folder import FolderStorage
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import (
+from workers.common.storage.artifacts.uploads import data_key
+from workers.common.storage.checkpoints.lineage import (
     Broken,
     Checkpoint,
     checkpoint_folders,
@@ -31,9 +30,10 @@ from workers.common.storage.lineage import (
     retired_key,
     select_valid_checkpoints,
 )
+from workers.common.storage.checkpoints.verifying import check_files
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Storage
 from workers.common.storage.threads import map_ahead
-from workers.common.storage.uploads import data_key
-from workers.common.storage.verifying import check_files
 
 CONCURRENT_JOBS = 16
 MAX_NAMES = 10

@@ -34,18 +34,18 @@ from service.settings import (
     relocate_settings,
 )
 from service.store.archive import BUCKET, DUMP, SETTINGS, extract_archive
-from service.store.backup import find_leader, hide_password, replace_databases
-from service.store.checkpoints import CheckpointStore
-from service.store.cleanup import CleanupStore
 from service.store.engine import disposing, migrate_if_outdated, open_engine
-from service.store.grants import salvage_grants
+from service.store.job_state.checkpoints import CheckpointStore
+from service.store.job_state.cleanup import CleanupStore
 from service.store.ownership import OwnershipStore, salvage_ownership
-from service.store.references import ReferenceStore
-from service.store.withdrawals import CarryOver, carry_over
+from service.store.recovery.backup import find_leader, hide_password, replace_databases
+from service.store.recovery.grants import salvage_grants
+from service.store.recovery.references import ReferenceStore
+from service.store.recovery.withdrawals import CarryOver, carry_over
 from workers.common.errors import StorageError
 from workers.common.storage.backends import open_home_storage
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.storage.config import CONFIG_FILE, find_root
-from workers.common.storage.lineage import folder
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,17 +18,17 @@ from service.install.storage_setup import SERVICE_TIMEOUTS, report_as_unsupporte
 from service.presence import refuse_second_host
 from service.settings import Settings, service_mark
 from service.store.engine import disposing, open_databases
+from service.store.job_state.storage_usage import Sizes, StorageUsageStore, StoredJob
 from service.store.ownership import OwnershipStore
-from service.store.storage_usage import Sizes, StorageUsageStore, StoredJob
 from workers.common.spec.model import DIGEST
+from workers.common.storage.artifacts.uploads import data_key
 from workers.common.storage.backends import open_home_storage, open_storage
 from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Storage
 from workers.common.storage.probes import PROBE_PREFIX, select_condition
 from workers.common.storage.threads import map_ahead
-from workers.common.storage.uploads import data_key
-from workers.data.outputs import copy_workspace, is_workspace_file
+from workers.data.files.outputs import copy_workspace, is_workspace_file
 
 MARKER = "migration"
 CONCURRENT_OBJECTS = 4

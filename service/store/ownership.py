@@ -29,8 +29,8 @@ from service.store.tables.cleanup import tombstones, unused_inputs
 from service.store.tables.ownership import installation
 from workers.common.errors import StorageError
 from workers.common.jobfolder import bundle
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import folder
 
 MARKER = "installation.json"
 DAMAGED = "-"

@@ -11,9 +11,9 @@ from sqlalchemy import Engine
 from service.control.state.job import Phase
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.metrics import Series, count_points, find_points, last_step
+from service.store.job_state.requests import add_event
 from service.store.repository import lock_job_if_exists
-from service.store.requests import add_event
+from service.store.telemetry.metrics import Series, count_points, find_points, last_step
 from workers.common.messages.reason import Reason
 
 

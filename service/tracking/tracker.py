@@ -18,9 +18,9 @@ from service.control.state.job import TERMINAL
 from service.errors import StoreUnavailable
 from service.settings import Settings
 from service.store.engine import open_databases
+from service.store.job_state.webhook_outbox import DeliveryOutbox
+from service.store.job_state.webhooks import WebhookStore
 from service.store.tracking import Point, Tracked, TrackStore
-from service.store.webhook_outbox import DeliveryOutbox
-from service.store.webhooks import WebhookStore
 from service.webhooks.deliverer import Deliverer
 
 POLL_SECONDS = 1.0

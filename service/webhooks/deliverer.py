@@ -16,8 +16,8 @@ import structlog
 
 from service.clock import utc_now
 from service.errors import StoreUnavailable, Unsupported
-from service.store.webhook_outbox import DeliveryAttempt, DeliveryOutbox, Outcome
-from service.store.webhooks import WebhookStore
+from service.store.job_state.webhook_outbox import DeliveryAttempt, DeliveryOutbox, Outcome
+from service.store.job_state.webhooks import WebhookStore
 from service.webhooks.encryption import decrypt_endpoint
 from service.webhooks.formats import build_request
 from service.webhooks.responses import AttemptResult, classify_response

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from service.store.secret_key import ensure_key, load_key
+from service.store.access.secret_key import ensure_key, load_key
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from datetime import datetime
 
 import httpx
 
-from service.store.webhook_outbox import DeliveryAttempt
+from service.store.job_state.webhook_outbox import DeliveryAttempt
 from service.webhooks.chat_text import render_event
 from service.webhooks.encryption import Endpoint
 from service.webhooks.sender import WebhookRequest

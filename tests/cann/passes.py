@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from tests.cann.node import Node
-from workers.common.storage.hccl_records import write_record
+from workers.common.storage.artifacts.hccl_records import write_record
 from workers.common.wire.hccl import MESH_DEVICES, HcclRecord
 from workers.host.hccl import add_libraries, read_node_status
 from workers.host.telemetry import read_devices

@@ -21,7 +21,7 @@ from tests.cann.worker import Worker, WorkerError
 from tests.messages import pattern
 from tests.numerics.test_dropout import murmur
 from workers.common.local_spec import checked, read_spec, work_of
-from workers.common.storage.index import TensorSpec, build_header
+from workers.common.storage.checkpoints.index import TensorSpec, build_header
 from workers.compute.device.faults import HARDWARE_FAULT
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import Mesh

@@ -7,8 +7,8 @@ from service.autoscaling.inventory import RETRY_INTERVAL, InventoryKeeper
 from service.control.state.observation import Node
 from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
 from service.labels import GROUP_LABEL
-from service.store.autoscaling import AutoscalingStore
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.autoscaling import AutoscalingStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.fakes.autoscaler import BOOT_TICKS, FakeAutoscaler

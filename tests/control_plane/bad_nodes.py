@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from service.control.state.observation import Node
-from service.store.cordons import CordonStore
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from workers.common.messages.reason import Reason, kinds_in

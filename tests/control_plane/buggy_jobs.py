@@ -6,9 +6,9 @@ After every turn, a user's jobs have closed at most three nodes, and in the end 
 from dataclasses import replace
 
 from service.control.state.observation import Node
-from service.store.jobs import JobStore
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.bad_nodes import NO_RETRIES, list_exclusions
 from tests.control_plane.run import Run

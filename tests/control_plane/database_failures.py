@@ -19,12 +19,12 @@ from service.control.state.job import TERMINAL
 from service.errors import LeaseLost, StoreUnavailable
 from service.store import tables as t
 from service.store.engine import reading
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Controller, Crash, Run
 from tests.databases import FILES
 from workers.common.spec.model import FAILURES
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.reports import Failure, Record
 
 BAD_TEXT = "unknown label: c\0a\0t\udc80"

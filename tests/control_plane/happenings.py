@@ -6,8 +6,8 @@ from datetime import timedelta
 from typing import Any
 
 from service.errors import Conflict, NotFound
-from service.store.profiles import ProfileStore
-from service.store.requests import RequestStore
+from service.store.job_state.profiles import ProfileStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from workers.common.spec.model import Layout

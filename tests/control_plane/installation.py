@@ -27,8 +27,8 @@ from workers.common.errors import RestoreError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_home_storage
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.loading import load_newest
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.wire.reports import Failure, Record, Restored
 
 

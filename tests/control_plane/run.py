@@ -27,15 +27,15 @@ from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, Conflict, LeaseLost
 from service.store import tables as t
 from service.store.engine import reading
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.metrics import Series, find_points
-from service.store.requests import RequestStore
+from service.store.telemetry.metrics import Series, find_points
 from tests.builders import NOW
 from tests.databases import connect
 from tests.fakes.world import FakeCluster, World
 from workers.common.messages import reason
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage
 
 SETTLE = 300
 MESSAGES = (

@@ -12,11 +12,11 @@ from service.control.state.observation import Node
 from service.control.state.teams import Team
 from service.control.state.workers import Provider, WorkerBounds
 from service.store import tables as t
-from service.store.autoscaling import AutoscalingStore
-from service.store.cordons import CordonStore
 from service.store.engine import reading
-from service.store.requests import RequestStore
-from service.store.teams import TeamStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.autoscaling import AutoscalingStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.teams import TeamStore
 from tests.builders import put_team, spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases

@@ -23,9 +23,9 @@ from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
 from service.control.state.teams import Team
 from service.errors import Conflict
-from service.store.cordons import CordonStore
-from service.store.requests import RequestStore
-from service.store.teams import TeamStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.teams import TeamStore
 from tests.builders import put_team, spec
 from tests.control_plane.autoscaled import autoscaling
 from tests.control_plane.bad_nodes import bad_nodes

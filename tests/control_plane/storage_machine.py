@@ -22,11 +22,11 @@ from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_migration import migrate_storage
 from service.settings import Settings, load_settings
 from service.store import tables as t
-from service.store.backup import back_up
+from service.store.recovery.backup import back_up
 from tests.builders import NOW
 from tests.control_plane.installation import Installation, build_weights
-from workers.common.storage.lineage import branch
-from workers.common.storage.verifying import find
+from workers.common.storage.checkpoints.lineage import branch
+from workers.common.storage.checkpoints.verifying import find
 
 MANIFEST = re.compile(r"jobs/([^/]+)/lineage/\d+\.json")
 WEIGHTS = {

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from service.control.state.observation import Node
-from service.store.cordons import CordonStore
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.control_plane.bad_nodes import EVIDENCE, NO_RETRIES, bad_nodes, list_exclusions
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.control_plane.simulation import databases, run_schedule

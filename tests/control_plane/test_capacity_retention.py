@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from service.control.state.observation import HostSeen
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases

@@ -3,14 +3,14 @@
 import pytest
 
 from service.control.state.observation import Node
-from service.store.cordons import CordonStore
-from service.store.drills import DrillStore
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.drills import DrillStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.builders import spec
 from tests.control_plane.simulation import databases, run_schedule
 from workers.common.messages.reason import Reason
-from workers.common.storage.verifying import find
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Failure, Verdict
 from workers.conformance.recordings import (

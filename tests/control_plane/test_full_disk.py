@@ -9,10 +9,10 @@ import pytest
 
 from service.control.sweep import HalvingSchedule
 from service.errors import StoreUnwritable
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
+from service.store.job_state.sweeps import NewRun, SweepStore
 from service.store.reserve import fill_reserve
-from service.store.sweeps import NewRun, SweepStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.databases import put_files
@@ -166,7 +166,7 @@ def test_the_event_of_an_acknowledged_record_is_stored_later(run, monkeypatch):
     run.advance_to("RUNNING")
     next(iter(run.world.hosts.values())).outbox.add((Record("conformance", 1, 1, "passed", 0.0),))
     with monkeypatch.context() as patch:
-        patch.setattr("service.store.jobs.JobStore.add_events", refuse)
+        patch.setattr("service.store.job_state.jobs.JobStore.add_events", refuse)
         run.advance(3)
     run.advance(2)
     assert (run.refusals > 0, run.list_events("CONFORMANCE")) == (True, ["passed"])

@@ -6,9 +6,9 @@ import pytest
 
 from service.cluster.names import HostName
 from service.control.lifecycle.retention import Rule
-from service.store import bulk
-from service.store.requests import RequestStore
-from service.store.retention import RetentionStore
+from service.store.job_state.requests import RequestStore
+from service.store.job_state.retention import RetentionStore
+from service.store.telemetry import bulk
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases

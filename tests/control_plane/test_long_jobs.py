@@ -9,15 +9,15 @@ import pytest
 
 from api.finetune.pretrain_request import RETRY_BUDGETS
 from service.control.state.observation import Node
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import DIGEST
 from tests.control_plane.buggy_jobs import crash, fail_audit, list_ranks
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
+from workers.common.storage.checkpoints.lineage import publish
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import publish
 from workers.common.wire.reports import Failure, Stuck
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from service.install.restore import reconcile
 from service.settings import Settings
 from service.store import tables as t
 from service.store.ownership import MARKER
-from service.store.references import ReferenceStore
+from service.store.recovery.references import ReferenceStore
 from tests.builders import DIGEST, NOW
 from tests.control_plane.installation import Installation, build_weights
 from tests.control_plane.storage_machine import Machine
@@ -27,14 +27,14 @@ from tests.s3_server import run_moto
 from tests.sampling import draw_seeds
 from tests.unit.workers.test_streaming import flip_last_bit
 from workers.common.spec.model import JobSpec
-from workers.common.storage import lineage
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.loading import Loaded
-from workers.common.storage.verifying import find
-from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
-from workers.common.storage.workspace_versions import VersionWriter
+from workers.common.storage.artifacts.workspace import StoredWorkspace, WorkspaceEntry
+from workers.common.storage.artifacts.workspace_versions import VersionWriter
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.loading import Loaded
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.reports import Record
-from workers.data.file_tree import hash_chunks
+from workers.data.files.file_tree import hash_chunks
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from service.cluster.names import HostName
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.database_failures import losing_commits, replace_leader
 from tests.control_plane.run import Run

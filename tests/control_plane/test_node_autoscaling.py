@@ -11,9 +11,9 @@ from service.control.scheduling.shortage import SMALL_CLUSTER_CODES
 from service.control.state.workers import WorkerGroup, WorkerRequest
 from service.errors import Conflict
 from service.store import tables as t
-from service.store.autoscaling import AutoscalingStore
-from service.store.cordons import CordonStore
-from service.store.teams import TeamStore
+from service.store.resources.autoscaling import AutoscalingStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.teams import TeamStore
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from service.control.state.observation import Node
-from service.store.cordons import CordonStore
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.control_plane.buggy_jobs import (
     ALARMS,
     DAY,

@@ -7,8 +7,8 @@ import pytest
 from service.control.state.observation import Node
 from service.control.state.workers import WorkerGroup
 from service.labels import GROUP_LABEL
-from service.store.cordons import CordonStore
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 from workers.common.release import RELEASE

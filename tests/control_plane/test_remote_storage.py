@@ -10,7 +10,7 @@ import pytest
 
 from service.controller import stores
 from service.controller.storage_tasks import InlineExecutor, StoragePending, StorageTasks
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane import run as run_module
 from tests.control_plane import simulation
@@ -20,8 +20,8 @@ from tests.eventually import eventually
 from tests.s3_server import FaultProxy, run_moto
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_storage
-from workers.common.storage.deferred import defer_copies
-from workers.common.storage.lineage import Checkpoint, publish, read_lineage
+from workers.common.storage.checkpoints.deferred import defer_copies
+from workers.common.storage.checkpoints.lineage import Checkpoint, publish, read_lineage
 
 
 class LateExecutor(Executor):

@@ -8,13 +8,13 @@ import sqlalchemy as sa
 from service.install.restore import RestoreOptions, restore_backup
 from service.settings import Settings
 from service.store import tables as t
-from service.store.backup import back_up
 from service.store.engine import reading
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
+from service.store.recovery.backup import back_up
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 
 
 def advance_until(run, phase):

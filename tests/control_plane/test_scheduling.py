@@ -11,17 +11,17 @@ from service.control.state.job import Job, StepTime
 from service.control.state.observation import Node
 from service.controller import scheduler
 from service.controller.status import StatusWriter
-from service.store.cordons import CordonStore
-from service.store.jobs import JobStore
-from service.store.queries import Queries
-from service.store.queue import QueueStore
-from service.store.requests import RequestStore
-from service.store.usage import UsageStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.queue import QueueStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.cordons import CordonStore
+from service.store.resources.usage import UsageStore
 from tests.builders import spec
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
-from workers.common.storage.lineage import read_lineage
+from workers.common.storage.checkpoints.lineage import read_lineage
 from workers.numerics.numeric_class import CPU_KERNELS, generalize_cpu
 
 pytestmark = pytest.mark.slow

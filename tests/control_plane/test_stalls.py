@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from service.control.state.observation import Starting
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases

@@ -26,12 +26,12 @@ from service.control.sweep import (
 )
 from service.control.trial_fit import NO_AUTOSCALING, assess_fit, build_minimum_claim
 from service.store.engine import reading
-from service.store.requests import RequestStore
-from service.store.sweeps import NewRun, SweepStore, read_job_reason, read_run
+from service.store.job_state.requests import RequestStore
+from service.store.job_state.sweeps import NewRun, SweepStore, read_job_reason, read_run
+from service.store.job_state.webhooks import Webhook, WebhookStore
 from service.store.tables import checkpoints
 from service.store.tables.sweeps import sweeps
 from service.store.tables.webhooks import deliveries
-from service.store.webhooks import Webhook, WebhookStore
 from tests.builders import spec
 from tests.control_plane import run as simulated
 from tests.control_plane.simulation import databases, run_schedule

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from service.cluster.names import HostName
 from service.store import tables as t
 from service.store.engine import reading
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases

@@ -14,7 +14,7 @@ import pytest
 from api.client import Client
 from service.settings import load_settings, read_token
 from service.store.engine import open_engine
-from service.store.queries import Queries
+from service.store.job_state.queries import Queries
 from tests.deploy.image import Containers, Image
 from tests.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, undisturbed, wait_step
 from tests.eventually import eventually

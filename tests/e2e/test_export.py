@@ -6,7 +6,7 @@ import pytest
 
 from api.client import of_script
 from service.settings import ROOT
-from workers.common.storage.tensors import unpack
+from workers.common.storage.checkpoints.tensors import unpack
 from workers.numerics.state import sha256_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]

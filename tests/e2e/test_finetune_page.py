@@ -18,7 +18,7 @@ from tests.tiny_chat_model import ANSWER, write_chats, write_model
 from tests.unit.api.ended_jobs import end, execute, submit
 from tests.unit.api.test_rollouts import METRICS, store_steps
 from workers.common.messages.reason import NOTHING, Reason
-from workers.common.storage.completions import put_completions
+from workers.common.storage.artifacts.completions import put_completions
 from workers.common.wire.progress import Progress
 from workers.common.wire.reports import RankReport, Record
 

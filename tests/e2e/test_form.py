@@ -15,7 +15,7 @@ from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Phase
 from service.control.state.observation import Node
-from service.store.jobs import RankRow
+from service.store.job_state.jobs import RankRow
 from tests.e2e.served import assert_accessible, chromium, enter, served
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_uploads import install, read_tree

@@ -11,7 +11,7 @@ from api.finetune.report import Report
 from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Event, Phase
-from service.store.jobs import RankRow
+from service.store.job_state.jobs import RankRow
 from tests.builders import live
 from tests.e2e import served
 from tests.e2e.served import assert_accessible, choose_action, enter, save_screenshot
@@ -25,11 +25,11 @@ from tests.unit.api.test_non_finite_metrics import store_metrics
 from tests.unit.api.test_profiles import end, running
 from tests.unit.workers.test_serving import read_fixture
 from workers.common.messages.reason import Reason
-from workers.common.storage.profiles import put_part
-from workers.common.storage.replays import complete_report
+from workers.common.storage.artifacts.profiles import put_part
+from workers.common.storage.artifacts.replays import complete_report
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
-from workers.rank.trace import Mark, StepSpan, clock_events
+from workers.rank.telemetry.trace import Mark, StepSpan, clock_events
 from workers.weights.huggingface.declaration import HuggingFace
 
 pytestmark = [pytest.mark.browser]

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 
 from api.client import Client
 from tests.e2e.served import NAME, served
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import resolve_metadata
 

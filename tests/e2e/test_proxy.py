@@ -33,8 +33,8 @@ from tests.oidc_provider import run_provider
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import end
 from tests.unit.api.test_export_losses import damage, find_shard, save_steps
+from workers.common.storage.checkpoints.lineage import retire
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import retire
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import resolve_metadata
 

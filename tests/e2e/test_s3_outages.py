@@ -15,7 +15,7 @@ from tests.messages import has_code
 from tests.s3_server import FaultProxy, run_seaweedfs
 from tests.service_fixture import TINY, Muster, cli
 from workers.common.storage.backends import open_storage
-from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
 OUTAGE_SECONDS = 120

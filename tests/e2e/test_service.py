@@ -20,8 +20,8 @@ from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, cli, host_of, invoke, is_below, listening, rank_trees
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage
 from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of, marked
 from workers.numerics.ledger import expected_ledger

@@ -10,7 +10,7 @@ from tests.eventually import eventually
 from tests.s3_server import ACCESS_KEY, SECRET_KEY, run_moto
 from tests.service_fixture import TINY, Muster, cli
 from workers.common.storage.backends import open_home_storage
-from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -14,9 +14,9 @@ from safetensors.numpy import load
 from benchmarks.peers import msrun
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
-from workers.data.outputs import list_output_files
+from workers.data.files.outputs import list_output_files
 from workers.local import LocalRun, run_local
 from workers.weights.reading import read_weights
 

@@ -16,9 +16,9 @@ from tests.elastic.runs import PROJECT, read_files
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.storage import lineage
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.common.wire.protocol import Plan
 from workers.compute.elastic.open_files import OpenFiles
 from workers.local import LocalFailed, LocalRun

@@ -17,9 +17,9 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import has_code, pattern
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.storage import lineage
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.compute.elastic.outside_changes import OutsideChanges
 from workers.local import LocalFailed, LocalRun
 

@@ -19,8 +19,14 @@ from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.release import RELEASE
+from workers.common.storage.checkpoints.lineage import (
+    Checkpoint,
+    publish,
+    read_lineage,
+    result_key,
+    select_valid_checkpoints,
+)
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, publish, read_lineage, result_key, select_valid_checkpoints
 from workers.common.wire.costs import CellCost, Cost, Link, Survey
 from workers.common.wire.features import Feature
 from workers.common.wire.protocol import (
@@ -48,9 +54,9 @@ from workers.common.wire.reports import (
     Stuck,
 )
 from workers.host.outbox import Outbox
-from workers.numerics.anomalies import Anomaly
 from workers.numerics.mesh import list_dp_replicas
-from workers.rank.reporting import is_reporter
+from workers.numerics.policies.anomalies import Anomaly
+from workers.rank.telemetry.reporting import is_reporter
 
 KILLED = Exit(None, 9, False, "")
 WHOLE = Cost((CellCost(1.0, 4 << 20, 1 << 10),) * 4, 12.0, 0.4, 48 << 20, 4 << 20)

@@ -18,17 +18,17 @@ from tests.checkpoint_files import why_broken
 from workers.common.errors import CorruptFile, StorageRefused, WireError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason, error_code, identify
-from workers.common.storage import lineage
+from workers.common.storage.artifacts.schemas import check_object
+from workers.common.storage.artifacts.workspace import StoredWorkspace, WorkspaceEntry
 from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoints import lineage
 from workers.common.storage.gateway import GatewayRequest, send_chunks, shorten_address
-from workers.common.storage.schemas import check_object
-from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.protocol import encode
 from workers.common.wire.reports import Failure, HostReport, RankReport, Record
 from workers.common.wire.untrusted import unpack_untrusted
-from workers.data.outputs import list_output_files
+from workers.data.files.outputs import list_output_files
 from workers.host.gateway import Gateway, is_allowed
 
 WORK = SimpleNamespace(job="j", code="c", data={"train": "d"}, replay_of="old", script=())

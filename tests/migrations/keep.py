@@ -28,8 +28,8 @@ from pathlib import Path
 from service.presence import SAVED_DATABASES
 from service.settings import ROOT, Settings, load_settings
 from service.store.archive import SETTINGS
-from service.store.backup import back_up
 from service.store.ownership import MARKER
+from service.store.recovery.backup import back_up
 from tests.eventually import eventually
 from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.finetunes import describe_finetunes

@@ -7,8 +7,8 @@ from tests.messages import pattern
 from tests.migrations.releases import RELEASE_0_2, extract_release, run_cli
 from tests.numerics.runs import resume_training, train
 from workers.common.local_spec import LocalFailed
+from workers.common.storage.checkpoints.lineage import seal
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import seal
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "patterns"

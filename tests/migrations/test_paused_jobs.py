@@ -43,10 +43,10 @@ from tests.migrations.releases import (
     select_pinned,
 )
 from tests.service_fixture import Json, Muster
+from workers.common.storage.checkpoints.index import read_specs
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import read_specs
-from workers.common.storage.lineage import Checkpoint, read_lineage
-from workers.common.storage.loading import load_newest
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.isolation.sandbox import list_sandboxes
 from workers.numerics.numeric_class import CPU_KERNELS

@@ -15,7 +15,7 @@ from tests.documented import find_undocumented
 from tests.migrations.kept import PAUSED, RELEASES, bring
 from tests.moved_rows import check_same_rows, move
 from tests.unit.api.bench import Bench
-from workers.common.storage.lineage import Broken, Checkpoint, read_lineage
+from workers.common.storage.checkpoints.lineage import Broken, Checkpoint, read_lineage
 
 pytestmark = [pytest.mark.release]
 PARTS = {*get_args(Part), "replays", "drills", "profiles"} - {"layouts"}

@@ -18,8 +18,8 @@ from tests.messages import pattern
 from tests.network import needs_root, switched
 from tests.nodes.batch_site import LENGTH, USER, Site
 from tests.service_fixture import TINY, has_ended
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_summaries
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 

@@ -26,8 +26,8 @@ from tests.messages import has_code, pattern
 from tests.network import ip, needs_root, slow_down, space_of
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import TINY, Json, Muster
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, survey_key
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, survey_key
 from workers.common.wire.activity import read_page
 from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of

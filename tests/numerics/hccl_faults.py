@@ -25,8 +25,8 @@ from tests.cann.traces import read_trace
 from tests.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kinds_in
+from workers.common.storage.checkpoints.lineage import seal
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import seal
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
 from workers.host.process import RankProcess

@@ -18,10 +18,10 @@ from tests.numerics.finetune.draws import STEPS, Draw
 from tests.numerics.runs import train
 from tests.numerics.test_resharding import REPLICATED, STAGES, change_layout, wait_steps
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.index import locate_tensors
+from workers.common.storage.checkpoints.lineage import Checkpoint
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import locate_tensors
-from workers.common.storage.lineage import Checkpoint
-from workers.common.storage.verifying import find
 from workers.local import LocalRun
 from workers.recipes.finetune import FOLDER as PROGRAM
 from workers.weights.dtypes import read_array

@@ -15,8 +15,8 @@ from tests.fork_servers import SERVERS
 from tests.numerics.finetune.rollouts import FAMILIES, PROMPTS, describe_job
 from tests.numerics.runs import train
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.common.wire.reports import Record, Result
 from workers.local import LocalRun, run_local
 from workers.recipes.finetune import FOLDER

@@ -8,8 +8,8 @@ from tests.numerics.runs import train
 from tests.numerics.test_diagnosis import FAULTY
 from tests.numerics.test_early_stopping import finish
 from tests.numerics.test_pending_saves import start
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.local import LocalFailed
 
 pytestmark = [pytest.mark.mindspore]

@@ -15,10 +15,10 @@ from tests.messages import has_code, pattern
 from tests.numerics.runs import resume_training, train
 from workers.common.errors import PeerLost, ProgramError
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.lineage import branch, seal
+from workers.common.storage.checkpoints.tensors import unpack
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import branch, seal
-from workers.common.storage.tensors import unpack
-from workers.common.storage.verifying import find
 from workers.local import LocalRun
 from workers.numerics.state import sha256_of
 from workers.weights.reading import hash_weights, read_weights

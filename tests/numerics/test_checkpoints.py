@@ -6,10 +6,10 @@ import pytest
 from service.settings import ROOT
 from tests.messages import has_code
 from tests.numerics.runs import resume_training, train
+from workers.common.storage.checkpoints.index import DTYPES, TensorSpec, locate_tensors
+from workers.common.storage.checkpoints.lineage import read_lineage, seal
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import DTYPES, TensorSpec, locate_tensors
-from workers.common.storage.lineage import read_lineage, seal
-from workers.common.storage.verifying import find
 from workers.weights.formats import LazyTensor, encode_ckpt
 
 pytestmark = [pytest.mark.mindspore]

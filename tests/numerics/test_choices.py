@@ -23,8 +23,8 @@ from tests.numerics.recipe_micro_batch import RECIPE, start_runtime
 from tests.numerics.recipe_runs import save_state
 from tests.numerics.runs import train
 from tests.sampling import draw_seeds, session_seed
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.compute.device.trials import run_trial
 from workers.compute.operators.kernels.products import Linear
 from workers.kernels.bindings import CHAIN, Kernels

@@ -15,7 +15,7 @@ from tests.messages import pattern
 from tests.numerics.runs import train
 from workers.common.errors import ProgramError
 from workers.common.local_spec import LocalFailed, read_spec
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.devices import SIMULATION_VARIABLE
 from workers.common.wire.protocol import THREAD_POOL
 from workers.compute.device import cuda, downloads, host_cpu, interface

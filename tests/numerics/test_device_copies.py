@@ -18,8 +18,8 @@ from workers.compute.device.arrays import fill, make_tensor, select_transfer_mod
 from workers.compute.device.transfer import create_transfer
 from workers.compute.internals.runtime import synchronize_streams_only
 from workers.numerics.state import State
-from workers.rank import device_copies
-from workers.rank.state_sync import StateExtras, _receive_directly
+from workers.rank.membership import device_copies
+from workers.rank.membership.state_sync import StateExtras, _receive_directly
 
 pytestmark = pytest.mark.mindspore
 SIZE = 50_001

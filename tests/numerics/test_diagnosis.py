@@ -13,13 +13,13 @@ from tests.fork_servers import SERVERS
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from workers import local
+from workers.common.storage.checkpoints.index import locate_tensors
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import locate_tensors
-from workers.common.storage.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
 from workers.local import LocalFailed, run_local
 from workers.numerics.ledger import expected_ledger
-from workers.numerics.loss_scale import INITIAL_SCALE
+from workers.numerics.policies.loss_scale import INITIAL_SCALE
 from workers.numerics.sampling import Sampling
 from workers.weights.reading import open_tensor, read_weights
 

@@ -14,9 +14,9 @@ from tests.numerics.runs import train
 from tests.numerics.test_resharding import list_members
 from tests.numerics.test_training_metrics import MONITORED, SAMPLING, collect_metrics, compute_reference, endurance
 from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.checkpoints.lineage import read_lineage, seal
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import read_lineage, seal
-from workers.common.storage.verifying import find
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Plan, Restore, encode
 from workers.local import LocalRun

@@ -11,9 +11,9 @@ from tests.messages import has_code
 from tests.migrations.kept import extract_tar
 from tests.numerics.runs import resume_training, train
 from workers.common.local_spec import LocalFailed
+from workers.common.storage.checkpoints.tensors import unpack
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.tensors import unpack
-from workers.common.storage.verifying import find
 from workers.common.wire.protocol import Layout
 from workers.numerics.state import sha256_of
 from workers.weights.reading import read_weights

@@ -12,8 +12,8 @@ from tests.numerics.finetune.rollouts import FAMILIES, describe_job
 from tests.numerics.rollout_runs import LAYOUTS, MAX_MISMATCH, measure_mismatch, run_disturbed, run_undisturbed
 from tests.numerics.runs import train
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.local import LocalFailed, LocalRun
 from workers.recipes.finetune import FOLDER as PROGRAM
 

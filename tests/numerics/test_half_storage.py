@@ -15,7 +15,7 @@ from tests.numerics.runs import resume_training, train
 from tests.numerics.test_export import export, open_checkpoint, slow
 from tests.numerics.test_finetune import FIXTURES, LORA, fine_tune
 from workers.common.local_spec import LocalFailed
-from workers.common.storage.index import TensorSpec, build_header, read_specs
+from workers.common.storage.checkpoints.index import TensorSpec, build_header, read_specs
 from workers.numerics.state import sha256_of
 from workers.weights.pretrained.files import index_weights
 

@@ -12,7 +12,7 @@ from tests.unit.workers.test_hccl_records import PASS, SOFTWARE, SPEC
 from workers.common.local_spec import validate, work_of
 from workers.common.messages.reason import NOTHING, Reason, kinds_in
 from workers.common.wire.hccl import HcclStatus
-from workers.rank import transport_switch
+from workers.rank.features import transport_switch
 from workers.rank.preparation import memory
 
 pytestmark = pytest.mark.mindspore

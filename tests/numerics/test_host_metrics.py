@@ -16,8 +16,8 @@ from tests.numerics.test_early_stopping import assert_same, finish, start
 from tests.numerics.test_training_metrics import MONITORED, collect_metrics
 from tests.programs.monitored import scored
 from workers.common.local_spec import LocalFailed
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.common.wire.activity import Activity, ActivityPage, read_page
 from workers.compute.engine.passes import PassRunner
 from workers.rank_hooks import RankHooks

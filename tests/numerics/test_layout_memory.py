@@ -7,8 +7,8 @@ import pytest
 from benchmarks.recipe_jobs import read_peak_bytes
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.local import LocalRun
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]

@@ -11,7 +11,7 @@ from workers import local
 from workers.common.local_spec import work_of
 from workers.common.messages.reason import kind_of
 from workers.common.storage.backends import open_storage
-from workers.common.storage.loading import load_newest
+from workers.common.storage.checkpoints.loading import load_newest
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.cluster]
 

@@ -10,8 +10,8 @@ from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from workers.common.local_spec import read_spec
 from workers.common.storage.backends import open_storage
-from workers.common.storage.loading import load_newest
-from workers.common.storage.tensors import unpack
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.tensors import unpack
 from workers.common.wire.protocol import Plan
 from workers.local import run_local, train
 from workers.numerics.state import sha256_of

@@ -15,9 +15,9 @@ from tests.numerics.test_samples import _as_in_a_rank  # noqa: F401
 from tests.unit.workers.test_mixture import mix, open_job, read_numbers
 from workers.common.local_spec import LocalFailed, read_spec
 from workers.common.messages.reason import kinds_in
+from workers.common.storage.checkpoints.lineage import branch, seal
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import branch, seal
-from workers.common.storage.verifying import find
 from workers.data.dataset import as_indexable
 from workers.data.naming import name_samples
 from workers.local import LocalRun

@@ -16,7 +16,7 @@ from tests.numerics.runs import DIGITS, GPT, train, train_wrapped
 from workers.common.errors import ProgramError
 from workers.common.local_spec import read_spec
 from workers.common.storage.backends import open_storage
-from workers.common.storage.loading import load_newest
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.data.digests import data_digest
 from workers.data.feed import Feed
 from workers.local import run_local

@@ -24,7 +24,8 @@ from workers.compute.internals import (
     thread_pools,
 )
 from workers.compute.optimizers.adamw import AdamW
-from workers.rank import fork_server, transport_switch
+from workers.rank import fork_server
+from workers.rank.features import transport_switch
 
 pytestmark = pytest.mark.mindspore
 

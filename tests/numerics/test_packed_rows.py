@@ -8,8 +8,8 @@ import pytest
 from tests.messages import has_code
 from tests.numerics.runs import resume_training, train
 from tests.numerics.test_finetune import FIXTURES, PROGRAM
+from workers.common.storage.checkpoints.lineage import encode_manifest, key, read_lineage
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import encode_manifest, key, read_lineage
 from workers.text.loader import inherit_legacy_reading
 
 pytestmark = pytest.mark.mindspore

@@ -18,10 +18,16 @@ from tests.numerics.test_early_stopping import finish, send_plan
 from tests.numerics.test_resharding import list_members
 from workers import local
 from workers.common.local_spec import read_spec
-from workers.common.storage.completions import list_completions
+from workers.common.storage.artifacts.completions import list_completions
+from workers.common.storage.checkpoints.lineage import (
+    COMPLETIONS,
+    Checkpoint,
+    read_lineage,
+    seal,
+    select_valid_checkpoints,
+)
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import COMPLETIONS, Checkpoint, read_lineage, seal, select_valid_checkpoints
-from workers.common.storage.verifying import find
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
 from workers.local import LocalRun

@@ -16,7 +16,7 @@ from tests.numerics.test_finetune import PROGRAM
 from tests.tiny_chat_model import write_chats, write_model
 from tests.token_sources import write_source
 from workers.common.local_spec import read_spec, validate
-from workers.common.storage.lineage import folder
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.wire.hub_access import HubAccess
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files

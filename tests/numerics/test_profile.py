@@ -10,14 +10,14 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import DIGITS, SPREAD, train
 from workers.common.local_spec import read_spec
+from workers.common.storage.artifacts.profiles import parts_of, timeline
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.profiles import parts_of, timeline
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import ProfileCommand, encode
 from workers.common.wire.reports import Result
 from workers.compute.engine.passes import Clock
 from workers.local import TERM, LocalRun
-from workers.rank.step_times import StepTimes
+from workers.rank.telemetry.step_times import StepTimes
 
 pytestmark = [pytest.mark.mindspore]
 Json = dict[str, Any]

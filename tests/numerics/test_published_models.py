@@ -18,8 +18,8 @@ from tests.numerics.finetune.preferences import FOLDER as FIXTURES
 from tests.numerics.finetune.rollouts import FAMILIES
 from tests.numerics.runs import train
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.recipes.finetune import FOLDER as RECIPE
 from workers.recipes.finetune.objectives import select_objective
 from workers.recipes.finetune.parsing import read_params

@@ -18,8 +18,8 @@ from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from tests.numerics.runs import WRAPPED
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.activity import Activity, read_page
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Result

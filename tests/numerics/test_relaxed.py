@@ -11,8 +11,8 @@ from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import crew
 from tests.numerics.test_resharding import REPLICATED, STAGES, TENSOR, ZERO, change_layout, wait_steps
 from workers.common.local_spec import read_spec
+from workers.common.storage.checkpoints.lineage import seal
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import seal
 from workers.local import LocalRun, run_local
 
 pytestmark = [pytest.mark.mindspore]

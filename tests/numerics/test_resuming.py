@@ -9,9 +9,9 @@ from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.numerics.test_export import slow
 from workers.common.local_spec import LocalFailed
+from workers.common.storage.checkpoints.lineage import branch, seal
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import branch, seal
-from workers.common.storage.verifying import find
 from workers.local import LocalRun
 
 pytestmark = pytest.mark.mindspore

@@ -13,7 +13,7 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
-from workers.common.storage.tensors import compute_checksum
+from workers.common.storage.checkpoints.tensors import compute_checksum
 from workers.common.wire.reports import Result
 from workers.compute.device.arrays import LINK, make_tensor, read_tensor, set_copying
 from workers.compute.device.transfer import CopyTransfer, HostCopies, Transfer, ZeroCopyTransfer, create_transfer

@@ -1,6 +1,6 @@
 """Model of a rank that holds half of the network, and can receive messages that peers sent before dying.
 
-It uses the real rules of `workers.rank.regroup`. Generations are planned elsewhere.
+It uses the real rules of `workers.rank.membership.regroup`. Generations are planned elsewhere.
 """
 
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
 from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header
-from workers.rank.regroup import (
+from workers.rank.membership.regroup import (
     Continue,
     LeaveFor,
     count_committed_steps,

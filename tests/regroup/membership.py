@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 from workers.common.wire.protocol import Member, Plan
-from workers.rank.regroup import aborts_generation
+from workers.rank.membership.regroup import aborts_generation
 
 World = TypeVar("World", bound=Any)
 Membership = tuple[tuple[int, ...], tuple[int, ...]]

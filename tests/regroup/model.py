@@ -1,8 +1,9 @@
 """Exhaustive model checking of the regroup protocol.
 
-Ranks step, rendezvous and synchronize state by the real rules of `workers.rank.regroup`. The model covers message loss,
-rank death at every message, a failed link between healthy ranks, and one optional membership change. `python -m
-tests.regroup.model --deaths 2 --changes 0` exceeds the test's bounds; adding a change takes over ten minutes.
+Ranks step, rendezvous and synchronize state by the real rules of `workers.rank.membership.regroup`. The model covers
+message loss, rank death at every message, a failed link between healthy ranks, and one optional membership change.
+`python -m tests.regroup.model --deaths 2 --changes 0` exceeds the test's bounds; adding a change takes over ten
+minutes.
 """
 
 import sys
@@ -23,7 +24,7 @@ from tests.regroup.membership import (
 )
 from tests.regroup.search import Wrong, run, search
 from workers.common.wire.headers import Header
-from workers.rank.regroup import Continue, LeaveFor, count_committed_steps, decide_next_action, find_start
+from workers.rank.membership.regroup import Continue, LeaveFor, count_committed_steps, decide_next_action, find_start
 
 RANKS = 3
 NEWCOMER = 3
@@ -155,7 +156,7 @@ def header_of(note: Note) -> Header:
 
 
 def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: C901 - one exchange after another
-    """Apply the transition after an exchange, by the rules of workers.rank.regroup."""
+    """Apply the transition after an exchange, by the rules of workers.rank.membership.regroup."""
     rank = world.ranks[host]
     match rank.stage:
         case "form":

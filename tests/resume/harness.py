@@ -15,8 +15,8 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.eventually import eventually
+from workers.common.storage.checkpoints.lineage import files_folder, seal
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import files_folder, seal
 from workers.common.wire.devices import DEVICE_VARIABLE
 from workers.common.wire.forks import GROUP_FILE, Fork, Kind
 from workers.common.wire.frames import read_frame, send_frame

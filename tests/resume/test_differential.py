@@ -9,9 +9,9 @@ import pytest
 
 from tests.migrations.kept import extract_tar
 from tests.resume.harness import ROOT, Job, fork_servers
-from workers.common.storage.lineage import branch, read_lineage
-from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find
+from workers.common.storage.checkpoints.lineage import branch, read_lineage
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Cadence
 from workers.numerics.state import sha256_of
 

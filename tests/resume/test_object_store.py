@@ -9,7 +9,7 @@ from tests.resume.test_differential import result_of, steps_in
 from tests.s3_server import run_moto
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_VARIABLE, save_config
-from workers.data.outputs import list_output_files
+from workers.data.files.outputs import list_output_files
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 

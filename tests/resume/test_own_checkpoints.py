@@ -12,9 +12,9 @@ from tests.resume.test_object_store import S3Job
 from tests.s3_server import run_moto
 from tests.unit.service.test_scripts import script
 from workers.common.messages.reason import Reason, kinds_in
-from workers.common.storage.lineage import Checkpoint, branch, read_lineage
+from workers.common.storage.checkpoints.lineage import Checkpoint, branch, read_lineage
 from workers.common.wire.protocol import Cadence, Plan
-from workers.data.outputs import list_output_files
+from workers.data.files.outputs import list_output_files
 from workers.snapshot.keeping import KEPT_FOLDER
 
 pytestmark = pytest.mark.mindspore

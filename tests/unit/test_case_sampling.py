@@ -107,7 +107,7 @@ def test_a_touched_case_is_preferred_but_not_certain(touched):
         ("tests/numerics/test_x.py", True),
         ("workers/compute/blocks/tape.py", True),
         ("workers/recipes/finetune/models/qwen3_moe.py", True),
-        ("workers/rank/saving.py", True),
+        ("workers/rank/checkpoints/saving.py", True),
         ("workers/compute/graph/block.py", False),
         ("docs/blocks/page.md", False),
     ],

@@ -9,23 +9,27 @@ DELETION = re.compile(
     r"|(?<![\w.])(lineage\.)?(abandon|retire|remove_debris)[(,] ?\S*storage"
 )
 SITES = {
-    "the rule": ["service/housekeeping/deletion.py", "workers/common/storage/lineage.py", "workers/local.py"],
-    "a failed audit": ["workers/common/storage/completions.py"],
+    "the rule": [
+        "service/housekeeping/deletion.py",
+        "workers/common/storage/checkpoints/lineage.py",
+        "workers/local.py",
+    ],
+    "a failed audit": ["workers/common/storage/artifacts/completions.py"],
     "unused inputs, and a deleted job's TensorBoard files": [
         "service/housekeeping/purging.py",
-        "workers/common/storage/object_uploads.py",
+        "workers/common/storage/artifacts/object_uploads.py",
     ],
     "a failed submission": ["api/rest/routes/submit.py", "api/rest/routes/diagnosis.py"],
-    "complete copies": ["workers/common/storage/deferred.py"],
+    "complete copies": ["workers/common/storage/checkpoints/deferred.py"],
     "files that a job's ranks have replaced": [
-        "workers/common/storage/workspace.py",
+        "workers/common/storage/artifacts/workspace.py",
         "workers/conformance/recordings.py",
         "workers/script/completion.py",
-        "workers/data/mirror.py",
+        "workers/data/files/mirror.py",
         "workers/tokens/buckets.py",
         "workers/weights/huggingface/metadata.py",
     ],
-    "an unfinished migration": ["service/install/storage_migration.py", "workers/data/outputs.py"],
+    "an unfinished migration": ["service/install/storage_migration.py", "workers/data/files/outputs.py"],
     "probes": ["service/install/doctor.py", "service/install/joining.py", "workers/common/storage/probes.py"],
     "forwarded calls": ["workers/common/storage/retrying.py"],
 }

@@ -18,8 +18,8 @@ import xxhash
 
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Json, Reason
+from workers.common.storage.checkpoints.lineage import conformance_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import conformance_folder
 from workers.common.wire.protocol import Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.conformance.samples import Column

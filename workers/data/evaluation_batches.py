@@ -10,8 +10,8 @@ import numpy as np
 
 from workers.common.wire.protocol import Monitor
 from workers.data.mixture import NamedParts
-from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
+from workers.numerics.policies.early_stopping import resolve_metric
 from workers.numerics.sampling import Ids
 from workers.program import Evaluation, refuse_name
 

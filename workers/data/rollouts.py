@@ -14,8 +14,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.rewards import RewardSource
 from workers.common.wire.protocol import Monitor
-from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
+from workers.numerics.policies.early_stopping import resolve_metric
 from workers.numerics.state import Array
 
 MAX_DEFAULT_ROWS = 64

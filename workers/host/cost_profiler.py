@@ -15,7 +15,7 @@ from workers.collectives.timing import time_link
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.profiler_process import measure
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import Measure, Plan, Work, encode
 from workers.host.storage_access import open_host_storage

@@ -15,7 +15,13 @@ import msgspec
 from workers.common.errors import StorageError, StorageRefused
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
-from workers.common.storage.fingerprints import fingerprints_folder
+from workers.common.storage.artifacts.fingerprints import fingerprints_folder
+from workers.common.storage.artifacts.replays import report_key
+from workers.common.storage.artifacts.rollouts import rewards_folder
+from workers.common.storage.artifacts.schemas import check_object
+from workers.common.storage.artifacts.uploads import data_key
+from workers.common.storage.checkpoints.lineage import first_run_folder, folder, retired_key, skip_unknown_numbers
+from workers.common.storage.checkpoints.lineage import key as entry_key
 from workers.common.storage.gateway import (
     LOCAL,
     MAX_PARSED_BYTES,
@@ -27,12 +33,6 @@ from workers.common.storage.gateway import (
     shorten_address,
 )
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
-from workers.common.storage.lineage import first_run_folder, folder, retired_key, skip_unknown_numbers
-from workers.common.storage.lineage import key as entry_key
-from workers.common.storage.replays import report_key
-from workers.common.storage.rollouts import rewards_folder
-from workers.common.storage.schemas import check_object
-from workers.common.storage.uploads import data_key
 from workers.common.wire.protocol import Work
 
 READS = frozenset({"read", "read_prefix", "read_stream", "size", "digest"})

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from workers.common.storage.artifacts.hccl_records import read_records
 from workers.common.storage.config import CONFIG_VARIABLE
-from workers.common.storage.hccl_records import read_records
 from workers.common.wire.devices import DeviceStatus, is_simulated, read_cann_version
 from workers.common.wire.hccl import TRANSPORT_VERSION, HcclDecision, HcclStatus, decide_hccl
 from workers.common.wire.protocol import Work

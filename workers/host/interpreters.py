@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import folder
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.wire.protocol import Work
 from workers.host.environment import environment
 from workers.host.packages.cache import ensure_environment

@@ -8,7 +8,7 @@ Privileged code, here and in the service, takes only these inputs from a job:
 
 - Reports and records are typed, range-checked and encoded again (wire/untrusted.py). An invalid one fails the job.
 - Storage calls are limited to the job's keys, and objects that the service parses to 128 MiB (gateway.py).
-- Manifests and end records are validated when written, and may name only the job's files (storage/schemas.py).
+- Manifests and end records are validated when written, and may name only the job's files (artifacts/schemas.py).
 - The file names and keys in workspace indexes and model metadata are checked at export.
 - The API parses bundles within limits, and runs none of their code.
 
@@ -34,7 +34,7 @@ from workers.common.wire.frames import read_frame, send_frame
 from workers.common.wire.protocol import Command, encode
 from workers.common.wire.reports import Exit, Failure, HostReport
 from workers.common.wire.untrusted import unpack_untrusted
-from workers.data.outputs import convert_workspace
+from workers.data.files.outputs import convert_workspace
 from workers.host.fault_injection import NODE_FAULTS, strike
 from workers.host.gateway import Gateway
 from workers.host.host import Host

@@ -20,8 +20,8 @@ import msgspec
 from workers.common.errors import CannotIsolate, ForkFailed, ProgramError, WorkerError
 from workers.common.jobfolder.bundle import unpack
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoints.lineage import files_folder
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import files_folder
 from workers.common.wire.costs import Survey
 from workers.common.wire.forks import PROGRAM, SCRIPT
 from workers.common.wire.frames import send_frame
@@ -38,7 +38,7 @@ from workers.common.wire.protocol import (
 )
 from workers.common.wire.reports import RankReport, Standby
 from workers.data.cache import FOLDER_VARIABLE
-from workers.data.outputs import has_workspace
+from workers.data.files.outputs import has_workspace
 from workers.host.cost_profiler import CostProfiler
 from workers.host.environment import environment
 from workers.host.fault_injection import strike

@@ -20,7 +20,7 @@ from workers.common.wire.progress import MIN_INTERVAL_SECONDS, Progress
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import RankReport
 from workers.data.cache import FOLDER_VARIABLE, Cache
-from workers.data.uploaded import install_data
+from workers.data.files.uploaded import install_data
 
 OUTAGE_TIMEOUT_SECONDS = 180.0
 """How long a host waits for an object store. It then fails, because its node may be the cause."""

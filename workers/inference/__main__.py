@@ -9,7 +9,12 @@ from pathlib import Path
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Json, Reason
-from workers.common.storage.lineage import Checkpoint, read_manifest, read_summaries, select_valid_checkpoints
+from workers.common.storage.checkpoints.lineage import (
+    Checkpoint,
+    read_manifest,
+    read_summaries,
+    select_valid_checkpoints,
+)
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.conformance.process import measure_spare_memory, yield_to_ranks

@@ -18,10 +18,10 @@ import msgspec
 
 from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.tensor_parallel import assign_partitions
-from workers.common.storage.checkpoint import assign
+from workers.common.storage.checkpoints.checkpoint import assign
+from workers.common.storage.checkpoints.on_demand import MAX_FETCHED_BYTES
+from workers.common.storage.checkpoints.staging import STAGING_BYTES
 from workers.common.storage.interface import CHUNK_BYTES
-from workers.common.storage.on_demand import MAX_FETCHED_BYTES
-from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.hccl import MESH_DEVICES, CheckedScope, HcclScope, choose_buffer_mib, list_passes
 from workers.common.wire.protocol import Layout, Work
 from workers.numerics.mesh import Mesh

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
-from workers.common.storage.tensors import Readable, read_array
+from workers.common.storage.checkpoints.tensors import Readable, read_array
 from workers.numerics.averaging import AVERAGE_PREFIX
 from workers.numerics.upcasting import upcast_chunks
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import xxhash
 
+from workers.common.storage.checkpoints.lineage import first_run_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import first_run_folder
-from workers.data.file_tree import read_chunks
+from workers.data.files.file_tree import read_chunks
 from workers.overlay.baseline import Baseline, Stamp, decode_baseline, read_stamp, record_baseline, show_baseline
 from workers.overlay.journal import Journal
 from workers.overlay.upper import UpperLayer

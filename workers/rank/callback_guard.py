@@ -11,8 +11,8 @@ from workers.compute.elastic.modes import TrainingModes
 from workers.compute.elastic.objects import keep_memory
 from workers.compute.engine.model import Model
 from workers.numerics.state import State
+from workers.rank.checkpoints.resuming import digest_tensors
 from workers.rank.generation import Generation
-from workers.rank.resuming import digest_tensors
 
 
 class CallbackGuard:

@@ -13,7 +13,7 @@ from workers.collectives.gather import gather_bytes, gather_distinct
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 from workers.collectives.transport import Transport
-from workers.common.storage.copies import LocalCopy
+from workers.common.storage.checkpoints.copies import LocalCopy
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan, decode, encode
@@ -24,8 +24,8 @@ from workers.conformance.recorder import STEPS as RECORDED_STEPS
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.records import pack_records
 from workers.numerics.state import Array
-from workers.rank.tensor_names import GenerationTensors
-from workers.rank.weights_hash import weights_sha256
+from workers.rank.membership.tensor_names import GenerationTensors
+from workers.rank.membership.weights_hash import weights_sha256
 
 if TYPE_CHECKING:  # it imports MindSpore
     from workers.compute.engine.step import Computed

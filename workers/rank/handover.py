@@ -21,16 +21,16 @@ from workers.collectives.group import Group, Outgoing
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
-from workers.common.storage.tensors import DeviceTensor, Readable, read_array
+from workers.common.storage.checkpoints.tensors import DeviceTensor, Readable, read_array
 from workers.common.wire.protocol import Member, Plan, decode, encode
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.grid import needs_grid
 from workers.numerics.state import Array, State
-from workers.rank.device_copies import DeviceCopier, Request, create_copier
+from workers.rank.features.transport_switch import open_whole_communicator
 from workers.rank.generation import Generation
+from workers.rank.membership.device_copies import DeviceCopier, Request, create_copier
+from workers.rank.membership.state_sync import StateExtras, adopt_position
 from workers.rank.reconciliation import follow_reconciliation, reconcile
-from workers.rank.state_sync import StateExtras, adopt_position
-from workers.rank.transport_switch import open_whole_communicator
 
 if TYPE_CHECKING:  # it imports MindSpore
     from workers.rank.rank_state import RankState

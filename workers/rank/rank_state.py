@@ -15,9 +15,9 @@ import numpy as np
 
 from workers.common.errors import RestoreError
 from workers.common.messages.reason import Json, Reason
-from workers.common.storage.checkpoint import Attach
-from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import (
+from workers.common.storage.artifacts.replays import read_request
+from workers.common.storage.checkpoints.checkpoint import Attach
+from workers.common.storage.checkpoints.lineage import (
     AUDIT,
     BEST,
     COMPLETIONS,
@@ -29,8 +29,8 @@ from workers.common.storage.lineage import (
     is_at_branch,
     number_of,
 )
-from workers.common.storage.replays import read_request
-from workers.common.storage.tensors import is_finite, is_float
+from workers.common.storage.checkpoints.tensors import is_finite, is_float
+from workers.common.storage.interface import Storage
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
@@ -43,28 +43,28 @@ from workers.conformance.checker import Checker
 from workers.conformance.process import create_cpu_environment
 from workers.data.mixture import Mixture
 from workers.data.rollouts import Rollouts
-from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_change
 from workers.numerics.digests import add_digests, digest_array
-from workers.numerics.early_stopping import MonitorState, should_stop
-from workers.numerics.lr_schedule import RemainingSchedule
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
+from workers.numerics.policies.anomalies import Anomaly, History, warn_of_long_rollbacks
+from workers.numerics.policies.early_stopping import MonitorState, should_stop
+from workers.numerics.policies.lr_schedule import RemainingSchedule
 from workers.numerics.records import StepRecords
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
 from workers.numerics.update_stats import LocalStats, UpdateStats
+from workers.rank.checkpoints.restoring import describe_numeric_changes, restore
+from workers.rank.checkpoints.resuming import apply_settings, check_remaining_schedule, digest_tensors
+from workers.rank.checkpoints.saving import Checkpointing
 from workers.rank.host_channel import HostChannel
+from workers.rank.membership.state_sync import StateExtras, undoing
+from workers.rank.membership.step_commit import StepCommit
+from workers.rank.membership.tensor_names import GenerationTensors, TensorNames
 from workers.rank.preparation import Prepared
-from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
-from workers.rank.reporting import Reporting
-from workers.rank.restoring import describe_numeric_changes, restore
-from workers.rank.resuming import apply_settings, check_remaining_schedule, digest_tensors
-from workers.rank.saving import Checkpointing
-from workers.rank.state_sync import StateExtras, undoing
-from workers.rank.step_commit import StepCommit
-from workers.rank.step_monitor import StepMonitor
-from workers.rank.step_profiler import Profiling
-from workers.rank.tensor_names import GenerationTensors, TensorNames
+from workers.rank.telemetry.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
+from workers.rank.telemetry.reporting import Reporting
+from workers.rank.telemetry.step_monitor import StepMonitor
+from workers.rank.telemetry.step_profiler import Profiling
 from workers.rollouts.rewards.process import RewardProcess
 
 

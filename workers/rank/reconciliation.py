@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from workers.collectives.transport import Communicator
 from workers.common.wire.headers import Header
+from workers.rank.checkpoints.restoring import raise_restore_mismatch
 from workers.rank.generation import Generation
-from workers.rank.regroup import find_partial_step
-from workers.rank.replica_sync import ReplicaSync, spans_classes
-from workers.rank.restoring import raise_restore_mismatch
-from workers.rank.state_sync import synchronize_state
+from workers.rank.membership.regroup import find_partial_step
+from workers.rank.membership.replica_sync import ReplicaSync, spans_classes
+from workers.rank.membership.state_sync import synchronize_state
 
 
 def reconcile(generation: Generation) -> None:

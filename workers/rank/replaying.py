@@ -13,9 +13,9 @@ import xxhash
 from workers.collectives.buffers import as_bytes
 from workers.collectives.group import Group
 from workers.common.messages.reason import NOTHING, Json, Reason, abridge
-from workers.common.storage.fingerprints import load_details
-from workers.common.storage.lineage import number_of
-from workers.common.storage.replays import complete_report, describe
+from workers.common.storage.artifacts.fingerprints import load_details
+from workers.common.storage.artifacts.replays import complete_report, describe
+from workers.common.storage.checkpoints.lineage import number_of
 from workers.common.wire.fingerprints import (
     Fingerprint,
     FingerprintSchema,
@@ -33,10 +33,10 @@ from workers.data.naming import name_batches
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import add_digests, find_block
 from workers.numerics.numeric_class import list_platform_changes
-from workers.rank.checkpointer import Guarantee
+from workers.rank.features.checkpointer import Guarantee
+from workers.rank.features.inspecting import Measurement, measure_step, name_worst, score_gradient
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, ReducedStep
-from workers.rank.inspecting import Measurement, measure_step, name_worst, score_gradient
 from workers.rank.rank_state import RankState
 from workers.rank.trainer import Trainer
 

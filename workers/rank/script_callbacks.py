@@ -15,8 +15,8 @@ import msgspec
 from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason, abridge
 from workers.common.scratch import pin_scratch
-from workers.common.storage.checkpoint import Attach
-from workers.common.storage.workspace import StoredWorkspace
+from workers.common.storage.artifacts.workspace import StoredWorkspace
+from workers.common.storage.checkpoints.checkpoint import Attach
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
@@ -28,11 +28,11 @@ from workers.compute.internals import summaries, training_loop
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.records import NO_RECORDS
 from workers.rank.callback_guard import CallbackGuard, digest_each
+from workers.rank.checkpoints.saving import retry_write
 from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook, ReducedStep
-from workers.rank.saving import retry_write
+from workers.rank.membership.state_sync import undoing, write_log
 from workers.rank.script_files import ScriptFiles, Source, find_source
-from workers.rank.state_sync import undoing, write_log
 from workers.snapshot.streams import OPEN_STREAMS
 
 Result = TypeVar("Result")

@@ -10,10 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Attach
-from workers.common.storage.lineage import Checkpoint, Seal, read_manifest, read_summaries, select_valid_checkpoints
-from workers.common.storage.workspace import Index, StoredWorkspace
-from workers.common.storage.workspace_versions import (
+from workers.common.storage.artifacts.workspace import Index, StoredWorkspace
+from workers.common.storage.artifacts.workspace_versions import (
     STARTUP_FILE,
     VersionWriter,
     has_version,
@@ -21,8 +19,16 @@ from workers.common.storage.workspace_versions import (
     read_version,
     return_to_version,
 )
+from workers.common.storage.checkpoints.checkpoint import Attach
+from workers.common.storage.checkpoints.lineage import (
+    Checkpoint,
+    Seal,
+    read_manifest,
+    read_summaries,
+    select_valid_checkpoints,
+)
 from workers.compute.elastic.workspace import Workspace
-from workers.data.mirror import Mirror
+from workers.data.files.mirror import Mirror
 from workers.rank.generation import Generation
 
 

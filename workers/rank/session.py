@@ -14,8 +14,8 @@ from workers.collectives.rendezvous import form_group
 from workers.common.error_text import log_error, summarize
 from workers.common.errors import MessageTooLarge, PeerLost, RestartRequired, StepAborted, StorageError
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoints.lineage import put_result
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import put_result
 from workers.common.storage.retrying import DELAYS
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.protocol import Plan, Prepare, Work
@@ -25,13 +25,13 @@ from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.state import State
 from workers.rank.handover import hand_over, plan_transfer
 from workers.rank.host_channel import HostChannel
+from workers.rank.membership.regroup import aborts_generation
+from workers.rank.membership.weights_hash import check_weight_count
 from workers.rank.preparation import Prepared
 from workers.rank.rank_state import RankState
-from workers.rank.regroup import aborts_generation
 from workers.rank.replaying import Replayer
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
-from workers.rank.weights_hash import check_weight_count
 
 RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""

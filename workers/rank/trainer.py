@@ -47,7 +47,7 @@ from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import DivergenceError, ProgramError, WorkerError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
-from workers.common.storage.lineage import number_of
+from workers.common.storage.checkpoints.lineage import number_of
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, Work
@@ -55,25 +55,25 @@ from workers.common.wire.reports import Result
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.passes import Clock
 from workers.compute.engine.step import Computed
-from workers.numerics.anomalies import find_missing_update
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_nonzero_weight
+from workers.numerics.policies.anomalies import find_missing_update
+from workers.numerics.policies.voting import FaultAttribution
 from workers.numerics.records import StepRecords
-from workers.numerics.voting import FaultAttribution
-from workers.rank.auditing import Auditor
-from workers.rank.checkpointer import Checkpointer, Guarantee
-from workers.rank.evaluating import Evaluator, RungGate
+from workers.rank.features.auditing import Auditor
+from workers.rank.features.checkpointer import Checkpointer, Guarantee
+from workers.rank.features.evaluating import Evaluator, RungGate
+from workers.rank.features.guarding import AnomalyGuard
+from workers.rank.features.rolling_out import create_rollout_hook
+from workers.rank.features.transport_switch import TransportSwitch
 from workers.rank.generation import Generation
-from workers.rank.guarding import AnomalyGuard
 from workers.rank.hooks import NO_OBSERVER, PROGRAM_HOOKS, ConformanceRecorder, Hook, ReducedStep, Warner
+from workers.rank.membership.regroup import LeaveFor, count_committed_steps, decide_next_action
+from workers.rank.membership.replica_sync import ReplicaSync
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
-from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
-from workers.rank.replica_sync import ReplicaSync
-from workers.rank.rolling_out import create_rollout_hook
-from workers.rank.step_times import StepWatch
 from workers.rank.supervising import SupervisionHook
-from workers.rank.transport_switch import TransportSwitch
+from workers.rank.telemetry.step_times import StepWatch
 
 Outcome = Result | Literal["stopped", "left"]
 """How a generation ends: with the job's result, at a published checkpoint, or by leaving for a newer plan."""

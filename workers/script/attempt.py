@@ -12,14 +12,14 @@ import msgspec
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.storage.checkpoints.lineage import folder
+from workers.common.storage.checkpoints.loading import Loaded
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import folder
-from workers.common.storage.loading import Loaded
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Record, Restored
+from workers.rank.checkpoints.saving import MAX_CARRIED_RECORDS, retry_write
 from workers.rank.host_channel import HostChannel
-from workers.rank.saving import MAX_CARRIED_RECORDS, retry_write
 from workers.snapshot.keeping import KEPT_FOLDER, CheckpointKeeper
 from workers.snapshot.saves import CHECKPOINT_SUFFIXES
 

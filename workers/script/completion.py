@@ -13,10 +13,10 @@ import msgspec
 
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.workspace import CONFLICTS, RESUME, Index, StoredWorkspace
+from workers.common.storage.checkpoints.lineage import put_result, result_key
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import put_result, result_key
 from workers.common.storage.retrying import poll_intervals
-from workers.common.storage.workspace import CONFLICTS, RESUME, Index, StoredWorkspace
 from workers.common.wire.reports import Result
 from workers.script.attempt import Attempt
 from workers.script.snapshots import resume_folder

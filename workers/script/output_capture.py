@@ -11,8 +11,8 @@ from dataclasses import asdict
 from typing import Any
 
 from workers.common.errors import StorageError
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.storage.disks import DiskFullTolerantStream
-from workers.common.storage.lineage import folder
 from workers.host.output import strip_overwritten
 from workers.script.attempt import Attempt
 from workers.script.log_parsing import BAR, Counter, Epochs, ProgressReader

@@ -11,8 +11,8 @@ import msgspec
 import numpy as np
 import xxhash
 
-from workers.common.storage.lineage import folder
-from workers.common.storage.tensors import pack, unpack
+from workers.common.storage.checkpoints.lineage import folder
+from workers.common.storage.checkpoints.tensors import pack, unpack
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array
 from workers.script.attempt import Attempt

@@ -10,10 +10,10 @@ from functools import partial
 
 import numpy as np
 
-from workers.common.storage.index import read_specs
+from workers.common.storage.checkpoints.index import read_specs
+from workers.common.storage.checkpoints.lineage import Checkpoint
+from workers.common.storage.checkpoints.loading import Loaded, load_newest
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint
-from workers.common.storage.loading import Loaded, load_newest
 from workers.numerics.state import Array
 from workers.script.completion import wait_for_key
 from workers.script.snapshots import resume_folder

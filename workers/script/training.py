@@ -15,13 +15,13 @@ from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Save, Saver, assign, should_postpone
-from workers.common.storage.lineage import Checkpoint, read_summaries
+from workers.common.storage.checkpoints.checkpoint import Save, Saver, assign, should_postpone
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
 from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
-from workers.rank.saving import SaveRequest
+from workers.rank.checkpoints.saving import SaveRequest
 from workers.script.agreement import Agreement, Gather, RankRequest, agree_on_reason, are_equal, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.resuming import Resumer

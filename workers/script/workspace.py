@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 from workers.common.messages.reason import Reason, kind_of
+from workers.common.storage.artifacts.workspace import StoredWorkspace
+from workers.common.storage.checkpoints.lineage import Seal, read_summaries
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Seal, read_summaries
-from workers.common.storage.workspace import StoredWorkspace
-from workers.data.mirror import Mirror
+from workers.data.files.mirror import Mirror
 from workers.script.attempt import Attempt
 from workers.script.completion import wait_for_markers
 from workers.script.rank_environment import list_nodes

@@ -7,9 +7,9 @@ from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.replays import read_request
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, read_summaries
-from workers.common.storage.replays import read_request
 from workers.common.wire.protocol import Work
 from workers.numerics.numeric_class import LEGACY_TEXT, has_legacy_text
 from workers.program import Context, Files

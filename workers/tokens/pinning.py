@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, abridge, kind_of
-from workers.common.storage.corpora import CATALOG_FILE, INHERITED_FILE, corpora_folder
+from workers.common.storage.checkpoints.corpora import CATALOG_FILE, INHERITED_FILE, corpora_folder
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import DELAYS, poll_intervals
 from workers.common.wire.progress import STARTUP

@@ -15,14 +15,14 @@ from workers.common import entry_points
 from workers.common.jobfolder.bundle import unpack
 from workers.common.local_spec import LocalFailed, assign_device, read_secrets, validate, work_of
 from workers.common.messages.reason import Json
+from workers.common.storage.artifacts.replays import list_reports
+from workers.common.storage.checkpoints.lineage import read_summaries
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import read_summaries
-from workers.common.storage.replays import list_reports
 from workers.common.wire import frames
 from workers.common.wire.protocol import Member, Plan, Restore, Work, encode
 from workers.common.wire.reports import RankReport
 from workers.data.cache import FOLDER_VARIABLE, find_cache_root
-from workers.data.uploaded import install_data
+from workers.data.files.uploaded import install_data
 from workers.host.environment import environment
 from workers.local import Told, local_python
 

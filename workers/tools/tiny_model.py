@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.weights.dtypes import cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors
 

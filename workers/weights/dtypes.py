@@ -7,7 +7,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.common.storage.interface import Chunk
 from workers.numerics.upcasting import HALF_TYPES, upcast
 from workers.weights.formats import LazyTensor

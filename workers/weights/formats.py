@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from workers.common.storage.index import TensorSpec, build_header
+from workers.common.storage.checkpoints.index import TensorSpec, build_header
 from workers.common.storage.interface import Chunk
 
 # Protobuf wire types.

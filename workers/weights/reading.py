@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 
 from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Json, Reason
-from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec, locate_tensors
+from workers.common.storage.checkpoints.index import StoredTensor, TensorReader, TensorSpec, locate_tensors
+from workers.common.storage.checkpoints.lineage import Checkpoint, is_workspace_piece
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
-from workers.common.storage.lineage import Checkpoint, is_workspace_piece
 from workers.common.storage.threads import DaemonExecutor
 from workers.numerics.averaging import DECAY_KEY, find_averages
 from workers.numerics.state import encode_hash_prefix

@@ -35,7 +35,7 @@ def backup(
     ] = None,
 ) -> None:
     """Back up jobs, events and metrics while the service runs. Checkpoints are not included."""
-    from service.store.backup import back_up
+    from service.store.recovery.backup import back_up
 
     target = target or Path()
     if target.is_dir():

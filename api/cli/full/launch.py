@@ -28,9 +28,9 @@ from service.install.home import create_home
 from service.install.secret_files import RAY_TOKEN
 from service.settings import Settings, load_settings, read_token, write_private
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.hccl_records import JOINED_STORAGE
 from workers.common.storage.config import find_root
 from workers.common.storage.disks import replace_output_streams
-from workers.common.storage.hccl_records import JOINED_STORAGE
 
 HEAD_START_SECONDS = 600.0
 HEAD_SILENCE_SECONDS = 120.0

@@ -32,7 +32,7 @@ from service.install.rendezvous import Announcement, announcing
 from service.install.supervisor import ONE_MACHINE
 from service.presence import is_launch_home
 from service.settings import Settings, read_token
-from service.store.references import JobFiles
+from service.store.recovery.references import JobFiles
 from workers.common.errors import StorageError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of

@@ -11,7 +11,7 @@ from api.rest.problems import Problem
 from api.rest.response_types import derive_model
 from api.rest.times import parse_time
 from api.sdk import users as responses
-from service.store.audit_log import AuditLogFilter, Outcome
+from service.store.access.audit_log import AuditLogFilter, Outcome
 from workers.common.messages.reason import Reason
 
 router = APIRouter()

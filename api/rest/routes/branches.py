@@ -24,7 +24,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.verifying import find_best_step
+from workers.common.storage.checkpoints.verifying import find_best_step
 from workers.recipes.finetune.options import drop_nulls
 
 router = APIRouter()

@@ -19,7 +19,7 @@ from service.backend import Backend
 from service.control.lifecycle.retention import ClusterRule, Rule
 from service.housekeeping.retention import find_due
 from service.housekeeping.storage_usage import measure_usage
-from service.store.retention import RetentionRules
+from service.store.job_state.retention import RetentionRules
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.disks import probe_disk

@@ -31,12 +31,12 @@ from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.deferred import copy_files
-from workers.common.storage.fingerprints import list_detail_keys, load_details
-from workers.common.storage.lineage import abandon, first_run_folder
-from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
-from workers.common.storage.rollouts import list_reward_keys
-from workers.common.storage.uploads import data_key
+from workers.common.storage.artifacts.fingerprints import list_detail_keys, load_details
+from workers.common.storage.artifacts.replays import describe, list_reports, report_key, summarize_verification
+from workers.common.storage.artifacts.rollouts import list_reward_keys
+from workers.common.storage.artifacts.uploads import data_key
+from workers.common.storage.checkpoints.deferred import copy_files
+from workers.common.storage.checkpoints.lineage import abandon, first_run_folder
 
 router = APIRouter()
 Step = Annotated[int, Field(ge=1, lt=MAX_NUMBER)]

@@ -21,7 +21,7 @@ from workers.common.jobfolder.command import is_plain_script
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
-from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, select_valid_checkpoints
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 

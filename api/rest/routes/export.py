@@ -32,15 +32,15 @@ from api.rest.routes.job_parts import Number, Search
 from api.rest.schemas import Rows
 from api.rest.spooling import Spool, start_download
 from service.backend import Backend
-from service.store.logs import Wanted
-from service.store.metrics import Series
+from service.store.telemetry.logs import Wanted
+from service.store.telemetry.metrics import Series
 from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.replays import list_reports, summarize_verification
+from workers.common.storage.checkpoints.lineage import Checkpoint
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.interface import Chunk
-from workers.common.storage.lineage import Checkpoint
-from workers.common.storage.replays import list_reports, summarize_verification
-from workers.common.storage.verifying import find
-from workers.data.outputs import OutputFile, find_lost_output, list_output_files
+from workers.data.files.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
 from workers.weights.huggingface.folder import check_rounding, check_serving, encode_folder, measure_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata

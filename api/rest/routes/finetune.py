@@ -53,8 +53,8 @@ from workers.common.messages.reason import Json, Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.corpora import read_catalogs
-from workers.common.storage.lineage import Checkpoint, read_summaries
+from workers.common.storage.checkpoints.corpora import read_catalogs
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
 from workers.isolation.sandbox import open_sandbox
 from workers.numerics.numeric_class import has_legacy_text
 from workers.recipes.finetune import FOLDER

@@ -12,12 +12,12 @@ from api.rest.response_types import rows_of
 from api.rest.schemas import Rows
 from service.planning.advice import advice as advise
 from service.planning.advice import advise_on_host
-from service.store.logs import Wanted
-from service.store.metrics import Series, split_non_finite
+from service.store.telemetry.logs import Wanted
+from service.store.telemetry.metrics import Series, split_non_finite
 from workers.common.messages.reason import reword_for_script
 from workers.common.spec.coercion import MAX_NUMBER
-from workers.common.storage.completions import list_completions
-from workers.common.storage.rollouts import STEP_METRIC, list_shown_groups
+from workers.common.storage.artifacts.completions import list_completions
+from workers.common.storage.artifacts.rollouts import STEP_METRIC, list_shown_groups
 
 router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]

@@ -25,8 +25,8 @@ from service.admission.sizing import check_layout_request, check_scale_request
 from service.admission.teams import check_user_pin
 from service.control.state.job import Phase
 from service.errors import InvalidFields
-from service.store.job_columns import MAX_CHARACTERS, is_column, suggest_columns
-from service.store.listing import SORT_FIELDS, Listing
+from service.store.job_state.job_columns import MAX_CHARACTERS, is_column, suggest_columns
+from service.store.job_state.listing import SORT_FIELDS, Listing
 from workers.common.messages.legacy import LEGACY_TEMPLATES
 from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.spec.errors import field_error, format_errors

@@ -19,7 +19,7 @@ from api.rest.schemas import Items, RequestBody
 from api.sdk import join_tokens as responses
 from service.install.joining import NodeConfig, Release, find_release_mismatch, issue_config
 from service.install.secret_files import JOIN_TOKEN, is_token, read_optional
-from service.store.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
+from service.store.access.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name, Timeout
 

@@ -21,7 +21,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import Resources
 from workers.common.spec.quantities import parse_memory_limit
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.costs import Survey
 
 router = APIRouter()

@@ -44,7 +44,7 @@ from service.backend import Backend
 from service.errors import InvalidFields
 from service.install.secret_files import OIDC_SECRET, is_mounted, read_optional
 from service.settings import write_private
-from service.store.identity import is_oidc_open
+from service.store.access.identity import is_oidc_open
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 

@@ -11,7 +11,7 @@ from api.rest.problems import Problem
 from api.rest.schemas import ProfileList, ProfileView, ProfileWish
 from service.control.profile import Profile
 from workers.common.messages.reason import Reason
-from workers.common.storage.profiles import parts_of, timeline
+from workers.common.storage.artifacts.profiles import parts_of, timeline
 
 router = APIRouter()
 JSON = "application/json"

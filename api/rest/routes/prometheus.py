@@ -21,7 +21,7 @@ from api.rest.routes.teams import describe_teams
 from service.backend import Backend
 from service.control.state.job import Phase
 from service.control.state.workers import InstanceState
-from service.store.summary import Summary
+from service.store.job_state.summary import Summary
 from workers.common.spec.quantities import format_resource
 from workers.common.wire.devices import DeviceHealth
 

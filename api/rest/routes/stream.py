@@ -24,7 +24,7 @@ from api.rest.schemas import JobView
 from service.backend import Backend
 from service.control.state.job import Phase
 from service.errors import NotFound
-from service.store.logs import Wanted
+from service.store.telemetry.logs import Wanted
 
 router = APIRouter()
 MAX_ROW_ID = 2**53

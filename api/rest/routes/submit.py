@@ -49,8 +49,8 @@ from workers.common.spec.errors import MAX_ERRORS, field_error
 from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft
-from workers.common.storage.lineage import Checkpoint, abandon, branch, copy_inputs
-from workers.common.storage.workspace_versions import has_version, omit_version
+from workers.common.storage.artifacts.workspace_versions import has_version, omit_version
+from workers.common.storage.checkpoints.lineage import Checkpoint, abandon, branch, copy_inputs
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]

@@ -23,7 +23,7 @@ from api.sdk import sweeps as sdk
 from service.admission.sweeps import SweepSpec, build_jobs, estimate_fraction, find_space_warnings, list_trials
 from service.backend import Backend
 from service.errors import Conflict, InvalidFields, JobKept, NotFound
-from service.store.sweeps import NewRun, read_run
+from service.store.job_state.sweeps import NewRun, read_run
 from workers.common.jobfolder import packing
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.errors import field_error

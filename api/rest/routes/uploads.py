@@ -13,8 +13,8 @@ from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_BODY, BINARY_ROUTES
 from workers.common.messages.reason import Reason
+from workers.common.storage.artifacts.uploads import MAX_CHUNK_BYTES
 from workers.common.storage.limits import MAX_UPLOAD_BYTES
-from workers.common.storage.uploads import MAX_CHUNK_BYTES
 
 router = APIRouter()
 Digest = Annotated[str, Path(pattern="^[0-9a-f]{64}$")]

@@ -16,8 +16,8 @@ from api.sdk import usage as sdk
 from service.backend import Backend
 from service.control.state.teams import Amounts
 from service.errors import InvalidFields
-from service.store.time_buckets import TimeBuckets
-from service.store.usage import GROUP_COLUMNS, Grouping
+from service.store.resources.time_buckets import TimeBuckets
+from service.store.resources.usage import GROUP_COLUMNS, Grouping
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.quantities import STANDARD_RESOURCES

@@ -17,8 +17,8 @@ from api.sdk import users as responses
 from service.backend import Backend
 from service.control.state.teams import DEFAULT_TEAM
 from service.errors import InvalidFields
-from service.store.identity import SHARED_USER
-from service.store.tokens import LastSignIn, TeamRole
+from service.store.access.identity import SHARED_USER
+from service.store.access.tokens import LastSignIn, TeamRole
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name
 from workers.common.spec.errors import field_error

@@ -15,7 +15,7 @@ from api.rest.response_types import derive_model
 from api.rest.schemas import Items, RequestBody
 from api.sdk import webhooks as responses
 from service.errors import InvalidFields
-from service.store.webhooks import Webhook
+from service.store.job_state.webhooks import Webhook
 from service.webhooks.encryption import Endpoint, decrypt_endpoint, encrypt_endpoint
 from service.webhooks.formats import STANDARD, choose_secret, detect_format
 from service.webhooks.urls import is_allowed, normalize_prefix, parse_url

@@ -18,9 +18,9 @@ from workers.compute.device.cpu import numeric_cpu
 from workers.compute.engine.passes import Clock
 from workers.compute.engine.step import Computed, Step
 from workers.numerics.digests import GradientHasher
-from workers.numerics.expert_load import ExpertLoad
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out
 from workers.numerics.mesh import Mesh
+from workers.numerics.policies.expert_load import ExpertLoad
 from workers.numerics.reduction import cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, ids_digest

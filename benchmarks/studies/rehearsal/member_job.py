@@ -21,7 +21,7 @@ from benchmarks.studies.rehearsal.engine import TOKENS, Partition
 from benchmarks.studies.rehearsal.members import RANKS_PER_NODE, REPEATS, Command, Reading, Readings, run_members
 from benchmarks.studies.rehearsal.scenario import Cost, Outcome, Scenario
 from benchmarks.studies.rehearsal.tensors import list_weights, place_weights
-from workers.common.storage.lineage import Checkpoint, key, read_lineage
+from workers.common.storage.checkpoints.lineage import Checkpoint, key, read_lineage
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work, encode

@@ -23,7 +23,7 @@ from typing import Literal, cast
 from benchmarks.studies.rehearsal import engine
 from workers.collectives import group, links, rendezvous
 from workers.collectives.side_channel import Heartbeat, agree_on_stall
-from workers.common.storage import checkpoint
+from workers.common.storage.checkpoints import checkpoint
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.frames import read_frame, send_frame, unpack

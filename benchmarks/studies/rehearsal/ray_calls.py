@@ -36,7 +36,7 @@ from tests.eventually import eventually
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.protocol import Plan, encode
 from workers.common.wire.reports import Batch
-from workers.rank.reporting import is_reporter
+from workers.rank.telemetry.reporting import is_reporter
 
 ACTORS = 2
 JOB = "rehearsal"

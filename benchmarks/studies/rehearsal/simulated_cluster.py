@@ -21,13 +21,13 @@ from service.cluster.port import LaunchRequest
 from service.cluster.ray_cluster import choose_report_wait
 from service.control.state.observation import Dead, HostSeen, Node, Reporting
 from tests.fakes.world import FakeCluster, FakeHost, World
+from workers.common.storage.checkpoints.lineage import put_result, retire
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import put_result, retire
 from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.protocol import Command, Plan, decode, encode
 from workers.common.wire.reports import Batch, Exit, Health, HostReport, Record, Result, Stuck, Usage
-from workers.rank.reporting import is_reporter
+from workers.rank.telemetry.reporting import is_reporter
 
 NODE_NPUS = 8
 STARTUP_SECONDS = {"import": 9.0, "build": 14.0, "probe": 11.0, "load": 25.0}

@@ -18,19 +18,19 @@ from numpy.typing import NDArray
 
 from api.finetune.resuming import create_schedule
 from workers.common.messages.reason import Json
-from workers.common.storage.checkpoint import Save, publish_manifest, write_piece
+from workers.common.storage.checkpoints.checkpoint import Save, publish_manifest, write_piece
+from workers.common.storage.checkpoints.lineage import describe_pins, is_kept_step
+from workers.common.storage.checkpoints.on_demand import OnDemandSnapshot
+from workers.common.storage.checkpoints.shards import FrozenStore
+from workers.common.storage.checkpoints.staging import LazySnapshot
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import describe_pins, is_kept_step
-from workers.common.storage.on_demand import OnDemandSnapshot
-from workers.common.storage.shards import FrozenStore
-from workers.common.storage.staging import LazySnapshot
 from workers.common.wire.fingerprints import ITEM, Fingerprint, FingerprintSchema, RankAssignment, pack_names
 from workers.common.wire.protocol import THREAD_POOL, Plan, Work
 from workers.common.wire.reports import Record, StepCounts
 from workers.data.mixture import Mixture
 from workers.data.stream import StreamSampling
-from workers.numerics.anomalies import History
-from workers.rank.progress_metrics import ProgressMetrics, is_source_step
+from workers.numerics.policies.anomalies import History
+from workers.rank.telemetry.progress_metrics import ProgressMetrics, is_source_step
 from workers.recipes.finetune.parsing import read_params
 from workers.weights.index import Origin
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from workers.collectives.tensor_parallel import assign_partitions
-from workers.common.storage.checkpoint import assign
+from workers.common.storage.checkpoints.checkpoint import assign
 from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import BlockCall, ParameterInfo, Partition, Trace, choose_stages

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 from benchmarks.peers.torch_run import run_torch
 from tests.numerics.finetune.preferences import ALPHABET, FOLDER, write_model
 from tests.numerics.finetune.rollouts import PROMPTS, describe_job
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.weights.formats import LazyTensor, encode_safetensors
 from workers.weights.pretrained.files import index_weights
 

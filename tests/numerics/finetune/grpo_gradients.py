@@ -20,8 +20,8 @@ from service.settings import ROOT
 from tests.numerics.finetune.preferences import ALPHABET, FOLDER
 from tests.numerics.finetune.rollouts import PROMPTS, describe_job
 from tests.numerics.runs import train
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
 from workers.numerics.state import Array
 from workers.weights.reading import read_weights
 

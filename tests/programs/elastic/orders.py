@@ -24,11 +24,12 @@ from workers.common.wire.activity import Activity, read_page
 from workers.compute.transport import hccl_library
 from workers.compute.transport.hccl import HcclCommunicator
 from workers.compute.transport.hccl_stream import HcclStream
-from workers.rank import session, transport_choice
+from workers.rank import session
+from workers.rank.features import transport_choice
 from workers.rank.generation import Generation
 from workers.rank.hooks import PROGRAM_HOOKS, Hook
 from workers.rank.session import Session
-from workers.rank.transport_switch import HISTORY
+from workers.rank.features.transport_switch import HISTORY
 
 POLL_SECONDS = 0.01
 BLOCKED_POLLS = 20

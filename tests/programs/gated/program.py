@@ -14,10 +14,11 @@ from mindspore import nn
 
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import NOTHING
-from workers.common.storage import checkpoint, retrying, staging
+from workers.common.storage.checkpoints import checkpoint, staging
+from workers.common.storage import retrying
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
-from workers.rank import completions
+from workers.common.storage.checkpoints.verifying import find
+from workers.rank.features import completions
 from workers.rank.generation import Generation
 from workers.rank.trainer import Trainer
 
@@ -83,7 +84,7 @@ def build(ctx):
     if ctx.params.get("generates"):
         install_generation(Path(folder))
     if "copies" in ctx.params:
-        from workers.common.storage import copies
+        from workers.common.storage.checkpoints import copies
 
         copies.MAX_COPIES = ctx.params["copies"]
     x = np.random.default_rng(0).normal(size=(240, 8)).astype(np.float32)

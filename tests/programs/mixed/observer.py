@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from workers.compute.engine.step import Step
-from workers.rank.replica_sync import ReplicaSync
+from workers.rank.membership.replica_sync import ReplicaSync
 from workers.rank.trainer import Trainer
 
 

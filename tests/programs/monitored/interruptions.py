@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 from workers.common.errors import StepAborted
-from workers.common.storage import checkpoint
-from workers.rank import evaluating
+from workers.common.storage.checkpoints import checkpoint
+from workers.rank.features import evaluating
 from workers.rank.generation import Generation
 from workers.rank.rank_state import RankState
 from workers.rank.trainer import Trainer

@@ -8,7 +8,7 @@ import numpy as np
 from mindspore import nn, ops
 
 from workers.common.errors import StorageError
-from workers.common.storage import checkpoint, staging
+from workers.common.storage.checkpoints import checkpoint, staging
 from workers.common.storage.folder import FolderStorage
 from workers.rank.trainer import Trainer
 

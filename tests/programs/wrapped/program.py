@@ -60,9 +60,9 @@ def abort_at(points):
 
 def stick(rank, step):
     """Make one rank write its piece of a step's checkpoint for ever, as on a disk that is stuck."""
-    import workers.common.storage.checkpoint
+    import workers.common.storage.checkpoints.checkpoint
 
-    write = workers.common.storage.checkpoint.write_piece
+    write = workers.common.storage.checkpoints.checkpoint.write_piece
 
     def stuck(storage, save, *rest):
         if save.step == step:
@@ -70,7 +70,7 @@ def stick(rank, step):
         return write(storage, save, *rest)
 
     if os.path.basename(os.getcwd()) == rank:
-        workers.common.storage.checkpoint.write_piece = stuck
+        workers.common.storage.checkpoints.checkpoint.write_piece = stuck
 
 
 def shift_dropout():

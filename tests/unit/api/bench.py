@@ -18,8 +18,8 @@ from service.store.lease import new_term
 from tests.builders import NOW, write
 from tests.databases import Databases
 from workers.common.jobfolder import bundle, packing
+from workers.common.storage.checkpoints.lineage import publish
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import publish
 from workers.numerics.sampling import Sampling
 
 Json = dict[str, Any]

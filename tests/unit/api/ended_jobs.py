@@ -9,11 +9,11 @@ from service.control.lifecycle.retention import MAX_INTERVAL
 from service.housekeeping.tasks import clean_up
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.logs import put_lines
 from service.store.tables.cleanup import housekeeping
+from service.store.telemetry.logs import put_lines
 from tests.unit.api.bench import SPEC
 from workers.common.jobfolder.bundle import digest_of
-from workers.common.storage.lineage import publish, save_folder
+from workers.common.storage.checkpoints.lineage import publish, save_folder
 from workers.common.wire.reports import Record
 from workers.numerics.sampling import Sampling
 

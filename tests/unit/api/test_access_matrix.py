@@ -14,15 +14,15 @@ from api.finetune.report import Report
 from service.control.decide import Decision
 from service.control.state.job import Phase
 from service.control.state.observation import Node
-from service.store.jobs import RankRow
+from service.store.job_state.jobs import RankRow
 from tests.builders import NOW, host, live
 from tests.fakes.world import SURVEY
 from tests.unit.api.access_policy import ALLOWED, CALLERS, POLICIES, POLICY_OF
 from tests.unit.api.bench import SPEC, Bench
 from workers.common.jobfolder import bundle
-from workers.common.storage.lineage import publish, survey_key
-from workers.common.storage.profiles import put_part
-from workers.common.storage.tensors import pack
+from workers.common.storage.artifacts.profiles import put_part
+from workers.common.storage.checkpoints.lineage import publish, survey_key
+from workers.common.storage.checkpoints.tensors import pack
 
 pytestmark = pytest.mark.slow
 NAME = "confidential"

@@ -14,7 +14,7 @@ from service.control.state.job import Phase
 from service.control.state.observation import Node
 from service.store import tables
 from service.store.engine import writing
-from service.store.jobs import JobStore, RankRow
+from service.store.job_state.jobs import JobStore, RankRow
 from service.store.lease import new_term
 from tests.builders import NOW, at
 from tests.unit.api.bench import SPEC, Bench, Json

@@ -14,9 +14,9 @@ from tests.unit.api import test_everyday_commands
 from tests.unit.api.test_deletion import delete, end
 from workers.common.jobfolder import bundle, packing
 from workers.common.messages.reason import walk
-from workers.common.storage.lineage import Checkpoint, number_of, publish, read_lineage, retire
+from workers.common.storage.checkpoints.lineage import Checkpoint, number_of, publish, read_lineage, retire
 from workers.numerics.blending import create_blend
-from workers.numerics.lr_schedule import Schedule
+from workers.numerics.policies.lr_schedule import Schedule
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.components import select_schedule_options

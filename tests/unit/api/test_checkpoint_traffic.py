@@ -20,15 +20,15 @@ from tests.unit.api.ended_jobs import clean_up_after, end, execute, submit
 from tests.unit.api.test_object_storage import use_bucket
 from tests.unit.workers.test_streaming import flip_last_bit
 from workers.common.errors import StorageError, StorageUnavailable
-from workers.common.storage import lineage
+from workers.common.storage.artifacts.workspace import StoredWorkspace
+from workers.common.storage.artifacts.workspace_versions import VersionWriter, has_version
 from workers.common.storage.backends import open_storage
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.deferred import complete_copies
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.deferred import complete_copies
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find
-from workers.common.storage.workspace import StoredWorkspace
-from workers.common.storage.workspace_versions import VersionWriter, has_version
 from workers.host.gateway import Gateway
 from workers.numerics.sampling import Sampling
 
@@ -168,7 +168,7 @@ def test_retention_reads_the_files_of_an_earlier_release(bench, folder, is_damag
 def test_a_file_that_the_storage_damages_is_written_again_before_its_checkpoint_is_published(
     bench, folder, monkeypatch, damaged, is_remote
 ):
-    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.RETRY_SECONDS", 0.001)
     folder.is_remote = is_remote
     flipped = []
 
@@ -189,7 +189,7 @@ def test_a_file_that_the_storage_damages_is_written_again_before_its_checkpoint_
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [None, "/saves/", "/frozen/", "etag"])
 def test_a_rank_reads_back_only_a_file_whose_etag_is_not_its_md5(bench, bucket, monkeypatch, fault):
-    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.RETRY_SECONDS", 0.001)
     forward = bucket.forward
     damaged = []
 
@@ -339,7 +339,7 @@ def test_a_branch_waits_for_a_missing_source_file_until_it_returns(bench, deferr
         lineage.abandon(bench.storage, source)
     assert bench.storage.list(f"jobs/{source}/saves") == shards != []
     if has_waited:
-        monkeypatch.setattr("workers.common.storage.deferred.MISSING_FILE_SECONDS", 0)
+        monkeypatch.setattr("workers.common.storage.checkpoints.deferred.MISSING_FILE_SECONDS", 0)
         lineage.abandon(bench.storage, source)
         assert bench.storage.list(f"jobs/{source}") == []
     with pytest.raises(StorageUnavailable, match=pattern("copy_source_missing")):

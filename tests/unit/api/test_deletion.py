@@ -13,9 +13,9 @@ from service.control.state.job import Event
 from service.controller.retention import Retention
 from service.errors import JobKept
 from service.housekeeping.tasks import clean_up, purge_deleted_jobs
-from service.store import cleanup
 from service.store import tables as t
 from service.store.bulk_tables import bulk_metadata
+from service.store.job_state import cleanup
 from service.store.tracking import TrackStore
 from tests.migrations.kept import RELEASES, bring
 from tests.unit.api.bench import SPEC, Bench
@@ -24,9 +24,9 @@ from workers.common.errors import StorageError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
 from workers.common.storage import folder
-from workers.common.storage.lineage import abandon, branch
-from workers.common.storage.uploads import data_key
-from workers.common.storage.verifying import find
+from workers.common.storage.artifacts.uploads import data_key
+from workers.common.storage.checkpoints.lineage import abandon, branch
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.reports import Record
 

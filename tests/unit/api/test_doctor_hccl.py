@@ -18,7 +18,7 @@ from api.doctor.nodes import choose_target
 from api.doctor.report import Report, Result
 from api.doctor.run import CheckRunner
 from workers.common.messages.reason import MESSAGES, Reason, kind_of
-from workers.common.storage.hccl_records import read_records
+from workers.common.storage.artifacts.hccl_records import read_records
 from workers.common.wire.hccl import HcclStatus, allows_stream_waits, decide_hccl
 from workers.tools.hccl_reports import OrderingReport, SpeedReport, StepReport, format_report, parse_report
 

@@ -11,7 +11,7 @@ from api.doctor.hccl_records import Recorder
 from api.doctor.report import Result
 from tests.messages import has_code, pattern
 from workers.common.messages.reason import Reason
-from workers.common.storage.hccl_records import read_records
+from workers.common.storage.artifacts.hccl_records import read_records
 from workers.common.wire.hccl import HcclStatus, check_rank_count
 from workers.tools.hccl_reports import DEGREES, DIRECT_STEPS, RefusalReport, StartReport, StepReport, format_report
 

@@ -21,7 +21,7 @@ from workers.common.local_spec import LocalRefused, checked
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
-from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.common.wire.features import Feature
 
 muster = test_aliases.muster

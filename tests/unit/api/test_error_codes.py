@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 from api.connection import _parse_error
 from service.control.state.observation import Node
 from service.settings import ROOT
-from service.store.queries import Queries
+from service.store.job_state.queries import Queries
 from tests.builders import write
 from tests.unit.api.bench import Bench, Json
 from tests.unit.api.test_profiles import running
@@ -25,10 +25,11 @@ SOURCES = (
     "api/pretrain_options.py",
     "service/admission/*.py",
     "service/store/*.py",
+    "service/store/*/*.py",
     "workers/common/spec/*.py",
     "service/webhooks/formats.py",
     "service/webhooks/urls.py",
-    "workers/common/storage/uploads.py",
+    "workers/common/storage/artifacts/uploads.py",
     "workers/common/jobfolder/aliases.py",
     "workers/common/jobfolder/bundle.py",
     "workers/common/jobfolder/command.py",

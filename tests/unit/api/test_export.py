@@ -9,15 +9,15 @@ import pytest
 from api.rest.routes import export as routes
 from service.settings import ROOT
 from service.store.engine import writing
-from service.store.points import add_points
+from service.store.telemetry.points import add_points
 from tests.messages import has_code
 from tests.migrations.kept import extract_tar
 from tests.unit.api.ended_jobs import write_lines
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.lineage import branch
+from workers.common.storage.checkpoints.tensors import unpack
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import branch
-from workers.common.storage.tensors import unpack
-from workers.common.storage.verifying import find
 
 WHOLE = np.arange(15, dtype=np.float16).reshape(3, 5)
 

@@ -14,8 +14,8 @@ from api.cli.__main__ import app
 from api.client import Client, MusterError, NotReachable
 from service.store import tables as t
 from tests.unit.api.ended_jobs import end, execute, submit
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.lineage import abandon, files_folder, key, save_folder
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.lineage import abandon, files_folder, key, save_folder
 
 pytestmark = pytest.mark.slow
 RESULT = {"steps": 8, "samples": 8, "evaluation": {}, "weights_sha256": "a" * 64, "ledger": "", "checkpoint": 2}

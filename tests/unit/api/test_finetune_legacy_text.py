@@ -9,8 +9,8 @@ from api.finetune.request import FinetuneRequest, build_spec
 from api.rest.routes import finetune as route
 from tests.tiny_chat_model import write_model
 from workers.common.spec.validation import SpecDraft
+from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint
 from workers.common.wire.hub_access import HubAccess
 
 

@@ -11,17 +11,17 @@ from service.control.decide import Decision
 from service.control.state.job import Phase
 from service.housekeeping import fingerprints as archiving
 from service.housekeeping.tasks import archive_fingerprints
-from service.store.backup import BASELINE
-from service.store.cleanup import CleanupStore
 from service.store.engine import disposing, migrate, open_engine, writing
-from service.store.fingerprints import MAX_INLINE_CHARACTERS
+from service.store.job_state.cleanup import CleanupStore
+from service.store.recovery.backup import BASELINE
+from service.store.telemetry.fingerprints import MAX_INLINE_CHARACTERS
 from tests.builders import NOW, host, live
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import end
 from workers.common.errors import StorageError
-from workers.common.storage.fingerprints import fingerprints_folder, load_details
-from workers.common.storage.replays import read_request, request_key
-from workers.common.storage.rollouts import locate_rewards
+from workers.common.storage.artifacts.fingerprints import fingerprints_folder, load_details
+from workers.common.storage.artifacts.replays import read_request, request_key
+from workers.common.storage.artifacts.rollouts import locate_rewards
 from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests
 from workers.common.wire.reports import Record
 

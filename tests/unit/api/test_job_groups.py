@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from service.control.state.job import GenerationState
-from service.store.sweeps import NewRun
+from service.store.job_state.sweeps import NewRun
 from tests.builders import at, live, spec
 from tests.unit.api import test_retention
 from tests.unit.api.ended_jobs import end, submit

@@ -7,10 +7,10 @@ import pytest
 import sqlalchemy as sa
 
 from service.housekeeping import retention
-from service.store.audit_log import AuditLogFilter
+from service.store.access.audit_log import AuditLogFilter
 from tests.unit.api import test_everyday_commands, test_retention
 from tests.unit.api.ended_jobs import clean_up_after, end, execute, let_pass, list_ids, save, submit
-from workers.common.storage.verifying import find_intermediate
+from workers.common.storage.checkpoints.verifying import find_intermediate
 
 both = test_retention.both
 muster = test_everyday_commands.muster

@@ -15,9 +15,9 @@ from tests.unit.api.test_pretrain_request import build
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.lineage import Checkpoint, select_kept
+from workers.common.storage.checkpoints.lineage import Checkpoint, select_kept
 from workers.common.wire.features import Feature
-from workers.numerics.lr_schedule import Schedule
+from workers.numerics.policies.lr_schedule import Schedule
 from workers.recipes.finetune.components import select_schedule_options
 from workers.recipes.finetune.parsing import read_params
 

@@ -27,9 +27,9 @@ from service.install.local_folder import creating_local_folder
 from service.settings import Settings
 from service.store import tables
 from service.store.engine import disposing, open_engine, writing
-from service.store.logs import put_lines
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
+from service.store.telemetry.logs import put_lines
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.test_restored_jobs import advance_until, stop
@@ -38,8 +38,8 @@ from tests.service_fixture import TINY
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.packing import pack
 from workers.common.messages.reason import NOTHING, Reason, kind_of
+from workers.common.storage.checkpoints.lineage import Checkpoint, key, read_lineage, select_valid_checkpoints
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, key, read_lineage, select_valid_checkpoints
 from workers.common.wire.reports import Record
 
 SIGNAL = False

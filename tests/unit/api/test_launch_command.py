@@ -30,8 +30,8 @@ from service.install.local_folder import creating_local_folder
 from service.settings import MAX_RAY_PATH_BYTES, Settings
 from service.store import mounts
 from service.store.engine import disposing, open_engine
-from service.store.references import JobFiles
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
+from service.store.recovery.references import JobFiles
 from tests.builders import spec
 from tests.eventually import eventually
 from tests.messages import has_code, pattern

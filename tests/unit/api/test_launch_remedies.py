@@ -35,7 +35,7 @@ UNREACHABLE_FILES = {
         api/cli/full/node_options.py api/cli/full/starting.py api/cli/full/backup.py api/cli/join_tokens.py
         api/cli/overview.py service/install/database_migration.py service/install/joining.py
         service/install/storage_migration.py service/install/storage_setup.py service/store/archive.py
-        service/store/backup.py service/store/transfer.py service/install/restore.py""",
+        service/store/recovery/backup.py service/store/recovery/transfer.py service/install/restore.py""",
     "`muster down` prints it after stopping a permanent service": "api/cli/render.py",
     "each allocation creates the settings and the tokens": """api/cli/shell.py api/client.py service/settings.py
         service/install/doctor.py""",

@@ -6,7 +6,7 @@ import pytest
 from service.control.state.observation import Node
 from tests.fakes.world import SURVEY
 from tests.unit.api.bench import Bench
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.costs import Link
 
 

@@ -4,7 +4,7 @@ import sqlalchemy as sa
 
 from service.store import tables
 from service.store.engine import writing
-from service.store.listing import Listing
+from service.store.job_state.listing import Listing
 
 
 def test_a_listing_does_not_scan_events(bench):

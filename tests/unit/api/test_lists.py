@@ -124,7 +124,7 @@ def test_failed_etag_query_does_not_block_later_polls(bench: Bench, monkeypatch:
         raise UnicodeError("nobody thought of this")
 
     with monkeypatch.context() as patch:
-        patch.setattr("service.store.queries.autocommit", broken)
+        patch.setattr("service.store.job_state.queries.autocommit", broken)
         with pytest.raises(UnicodeError):
             bench.user.get(f"/v1/jobs/{job}", headers=known)
     assert bench.user.get(f"/v1/jobs/{job}", headers=known).status_code == 304

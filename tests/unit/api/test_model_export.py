@@ -24,10 +24,10 @@ from tests.tiny_chat_model import write_chats, write_model
 from tests.unit.workers.test_serving import read_fixture
 from workers.common.errors import CorruptFile, ExportError, ProgramError
 from workers.common.messages.reason import kind_of
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.index import StoredTensor, TensorSpec
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import StoredTensor, TensorSpec
-from workers.common.storage.verifying import find
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.numerics.state import sha256_of
 from workers.text.dataset import TextOptions, preview

@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from workers.common.spec.model import JobSpec
 
 SCRIPT = {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "shards": None}

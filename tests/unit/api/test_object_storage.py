@@ -33,10 +33,10 @@ from tests.unit.api.test_deletion import clean_up_after, delete, end, submit
 from tests.unit.api.test_uploads import CONTENT, DIGEST, install, put
 from workers.common.errors import StorageUnavailable
 from workers.common.jobfolder import bundle
+from workers.common.storage.artifacts.uploads import data_key
 from workers.common.storage.backends import open_home_storage, open_storage
 from workers.common.storage.config import CONFIG_FILE, Timeouts, find_root, load_config, save_config
 from workers.common.storage.s3 import S3Storage
-from workers.common.storage.uploads import data_key
 
 pytestmark = pytest.mark.slow
 

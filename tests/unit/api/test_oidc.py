@@ -13,7 +13,7 @@ import pytest
 
 from api.rest.oidc import OidcConfig, choose_scope
 from api.rest.oidc_claims import GOOGLE, read_domain
-from service.store.identity import describe_open_oidc
+from service.store.access.identity import describe_open_oidc
 from tests.oidc_provider import run_provider
 from tests.unit.api.bench import Bench
 

@@ -1,7 +1,7 @@
 """Placement constraints in job files and at submission."""
 
 from service.control.state.observation import Node
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
 from service.store.lease import new_term
 from workers.common.jobfolder.jobfile import parse_job_file
 

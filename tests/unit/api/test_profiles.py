@@ -9,7 +9,7 @@ from service.control.state.job import Phase
 from tests.builders import NOW, at, host, live
 from tests.unit.api.bench import Bench
 from workers.common.messages.reason import NOTHING, Reason
-from workers.common.storage.profiles import put_part
+from workers.common.storage.artifacts.profiles import put_part
 
 
 def running(bench: Bench) -> str:

@@ -11,7 +11,7 @@ from fastapi.routing import iter_route_contexts
 
 from api.rest import body_limits
 from api.rest.app import DocumentedApi
-from service.store.requests import RequestStore
+from service.store.job_state.requests import RequestStore
 from tests import large_requests
 from tests.large_requests import Selection, is_bounded, list_cases, list_routes, send_case
 from tests.unit.api.bench import SPEC

@@ -18,24 +18,24 @@ from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_setup import StorageOptions
 from service.settings import Settings, load_settings
 from service.store import tables as t
-from service.store.audit_log import AuditLogFilter
-from service.store.backup import back_up
+from service.store.access.audit_log import AuditLogFilter
+from service.store.access.secrets import SecretStore
 from service.store.engine import migrate
-from service.store.grants import COLUMNS
-from service.store.references import ReferenceStore
-from service.store.secrets import SecretStore
-from service.store.teams import TeamStore
-from service.store.webhooks import Webhook, WebhookStore
+from service.store.job_state.webhooks import Webhook, WebhookStore
+from service.store.recovery.backup import back_up
+from service.store.recovery.grants import COLUMNS
+from service.store.recovery.references import ReferenceStore
+from service.store.resources.teams import TeamStore
 from service.webhooks.encryption import Endpoint, encrypt_endpoint
 from tests.s3_server import SECRET_KEY, run_moto, run_seaweedfs
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import clean_up_after, end, execute, list_ids, save, select, submit
 from tests.unit.api.test_sweeps import post as post_sweep
 from workers.common.jobfolder import bundle
+from workers.common.storage.artifacts.uploads import data_key
 from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoints.lineage import abandon, retire, save_folder
 from workers.common.storage.config import CONFIG_FILE, load_config, save_config
-from workers.common.storage.lineage import abandon, retire, save_folder
-from workers.common.storage.uploads import data_key
 
 pytestmark = pytest.mark.slow
 DAY = timedelta(days=1)

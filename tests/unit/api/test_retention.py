@@ -16,12 +16,12 @@ from service.control.lifecycle.retention import MAX_INTERVAL, EndedJob, Retentio
 from service.control.state.job import Phase
 from service.housekeeping.tasks import clean_up, purge_deleted_jobs
 from service.store import tables as t
-from service.store.audit_log import AuditLogFilter
+from service.store.access.audit_log import AuditLogFilter
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import SHARD, clean_up_after, end, execute, let_pass, list_ids, save, submit, write_lines
-from workers.common.storage.lineage import read_lineage, save_folder
-from workers.common.storage.verifying import find
+from workers.common.storage.checkpoints.lineage import read_lineage, save_folder
+from workers.common.storage.checkpoints.verifying import find
 
 DAY = timedelta(days=1)
 YEAR = timedelta(days=365)

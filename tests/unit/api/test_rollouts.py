@@ -13,9 +13,9 @@ from api.cli.follow import progress_items
 from api.client import Client
 from tests.builders import NOW
 from tests.unit.api.ended_jobs import end, submit
-from workers.common.storage import rollouts
+from workers.common.storage.artifacts import rollouts
+from workers.common.storage.artifacts.rollouts import ShownCompletion, ShownGroup, put_shown_group
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.rollouts import ShownCompletion, ShownGroup, put_shown_group
 from workers.common.wire.reports import Record
 
 METRICS = {"loss": 0.0, "reward": 0.25, "completion_length": 9.5, "truncated_fraction": 0.5, "entropy": 2.0}

@@ -10,7 +10,7 @@ from api.cli.shell import app
 from api.client import Client
 from api.sdk.secrets import MAX_SECRET_BYTES
 from service.control.effects import work_of
-from service.store.secret_key import KEY_FILE
+from service.store.access.secret_key import KEY_FILE
 from tests.builders import job, spec
 from tests.messages import has_code
 

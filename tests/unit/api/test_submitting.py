@@ -9,8 +9,8 @@ from api.client import Client
 from tests.builders import write
 from tests.unit.api.bench import SPEC, Bench
 from workers.common.jobfolder import bundle
-from workers.common.storage.lineage import publish
-from workers.common.storage.tensors import pack, unpack
+from workers.common.storage.checkpoints.lineage import publish
+from workers.common.storage.checkpoints.tensors import pack, unpack
 
 
 def test_suspicious_spec_is_accepted_with_a_warning(bench: Bench) -> None:

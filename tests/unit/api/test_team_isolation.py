@@ -8,9 +8,9 @@ import sqlalchemy as sa
 
 from service.control.scheduling.holders import Holder, held_by
 from service.store import tables
-from service.store.allocations import merge_hidden_jobs
 from service.store.engine import writing
-from service.store.queries import Queries
+from service.store.job_state.queries import Queries
+from service.store.resources.allocations import merge_hidden_jobs
 from workers.common.messages.reason import Reason
 
 

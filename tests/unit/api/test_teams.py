@@ -25,9 +25,9 @@ from service.errors import InvalidFields
 from service.settings import ROOT
 from service.store import tables as t
 from service.store.engine import writing
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.summary import carry_over_counters
 from service.store.lease import new_term
-from service.store.summary import carry_over_counters
 from tests.builders import NOW, at, put_team
 from tests.sdk_contract import misfits
 from tests.unit.api.bench import Bench

@@ -17,7 +17,7 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.jobfolder import bundle, packing
 from workers.common.storage.limits import MAX_UPLOAD_BYTES
 from workers.data.cache import Cache
-from workers.data.uploaded import install_data
+from workers.data.files.uploaded import install_data
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout'")]
 CONTENT = bytes(range(250)) * 20

@@ -56,7 +56,7 @@ def test_a_token_ends_with_its_sessions(bench, monkeypatch):
     for lifetime in (0, "soon", "9999d", 1e300):
         refused = alice.post("/v1/tokens", json={"name": "x", "expires_in": lifetime})
         assert refused.json()["errors"][0]["field"] == "expires_in"
-    monkeypatch.setattr("service.store.tokens.MAX_ACTIVE_TOKENS", 2)
+    monkeypatch.setattr("service.store.access.tokens.MAX_ACTIVE_TOKENS", 2)
     assert [alice.post("/v1/tokens", json={"name": "x"}).status_code for _ in range(2)] == [201, 409]
     alice.delete(f"/v1/tokens/{second['token']}")  # pasted in place of the id
     with reading(bench.engine) as connection:

@@ -16,7 +16,7 @@ from tests.unit.tokens.corpora import load, make_documents, refused, write_outpu
 from workers.common.jobfolder import packing
 from workers.common.messages.reason import kinds_in
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.corpora import CATALOG_FILE, corpora_folder, read_catalogs
+from workers.common.storage.checkpoints.corpora import CATALOG_FILE, corpora_folder, read_catalogs
 from workers.common.storage.folder import FolderStorage
 from workers.data.mixture import create_mixture
 from workers.program import Context

@@ -7,9 +7,9 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from api.client import Client, MusterError
-from service.store.secret_key import KEY_FILE
-from service.store.webhook_outbox import DeliveryOutbox
-from service.store.webhooks import MAX_WEBHOOKS_PER_TEAM
+from service.store.access.secret_key import KEY_FILE
+from service.store.job_state.webhook_outbox import DeliveryOutbox
+from service.store.job_state.webhooks import MAX_WEBHOOKS_PER_TEAM
 from service.webhooks.deliverer import Deliverer
 from tests.chat_bots import DingTalk
 from tests.webhook_receiver import Receiver

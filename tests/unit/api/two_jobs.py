@@ -12,15 +12,15 @@ from service.control.scheduling.claims import Offer
 from service.control.state.job import Phase
 from service.control.state.observation import Node, Seen
 from service.store import tables
-from service.store.drills import DrillStore
-from service.store.jobs import RankRow
+from service.store.job_state.drills import DrillStore
+from service.store.job_state.jobs import RankRow
 from tests.builders import NOW, at, failed, host, live
 from tests.fakes.world import SURVEY
 from tests.unit.api.ended_jobs import execute
 from workers.common.messages.reason import Reason
-from workers.common.storage.completions import put_completions
-from workers.common.storage.lineage import survey_key
-from workers.common.storage.rollouts import STEP_METRIC, ShownCompletion, ShownGroup, put_shown_group
+from workers.common.storage.artifacts.completions import put_completions
+from workers.common.storage.artifacts.rollouts import STEP_METRIC, ShownCompletion, ShownGroup, put_shown_group
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.reports import Best, Record, Result, StepCounts, Verdict
 
 RECORDS = [

@@ -10,7 +10,7 @@ import pytest
 from api import VERSION
 from service.settings import ROOT
 from tests.unit.docs.test_pages import MANUAL
-from workers.common.storage.replays import ReplayRequest
+from workers.common.storage.artifacts.replays import ReplayRequest
 from workers.common.wire.costs import Cost
 from workers.common.wire.protocol import Prepare, Work
 from workers.common.wire.reports import Standby
@@ -59,7 +59,7 @@ RETIRED_IDENTIFIERS = {
     r"compact": ("half_storage", "api/cli/|workers/(common/messages|script|compute/script)/"),
     r"swept|sweep (debris|staging)": ("clean_up", None),
     r"sweeps?": ("clean_up, kill_marked", "api/|service/(admission|backend|control|store|webhooks)"),
-    r"audit(s|ed)?": ("audit_log, check", "api/|service/|workers/(common|rank/|numerics/anomalies)"),
+    r"audit(s|ed)?": ("audit_log, check", "api/|service/|workers/(common|rank/|numerics/policies/anomalies)"),
     r"replay(s|ed|er|ing)?": ("rerun, redo", "api/|service/|workers/(common/|rank/|tools/|host/gateway)"),
     r"fingerprints?": ("digest, hasher", "api/|service/|workers/(common/|rank/|compute/checks/probe|tokens/dataset)"),
     r"shard (record|count|of)|^shards?$": (

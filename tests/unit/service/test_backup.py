@@ -20,14 +20,14 @@ from api.cli.shell import app
 from service.errors import NotFound, Unsupported
 from service.install.restore import RestoreOptions, restore_backup
 from service.settings import Settings, load_settings
-from service.store import withdrawals
 from service.store.archive import extract_archive, write_archive
-from service.store.backup import back_up
 from service.store.engine import migrate, open_databases, open_engine, writing
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import ClockLease
-from service.store.queries import Queries
-from service.store.references import ReferenceStore
-from service.store.requests import RequestStore
+from service.store.recovery import withdrawals
+from service.store.recovery.backup import back_up
+from service.store.recovery.references import ReferenceStore
 from tests.builders import NOW, spec
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES, extract_storage

@@ -9,9 +9,9 @@ from service.autoscaling import process
 from service.autoscaling.config import load_provider_config
 from service.clock import utc_now
 from service.settings import Settings
-from service.store.autoscaling import AutoscalingStore
+from service.store.access.join_tokens import JoinTokenStore
 from service.store.engine import migrate, open_engine
-from service.store.join_tokens import JoinTokenStore
+from service.store.resources.autoscaling import AutoscalingStore
 
 AZURE = dict.fromkeys(("location", "resource_group", "unique_id", "msi", "nsg", "subnet"), "x") | {"type": "azure"}
 MACHINE = dict.fromkeys(("vmSize", "adminUsername", "publicKey"), "x")

@@ -15,11 +15,11 @@ from service.errors import StorageMismatch, Unsupported
 from service.install.ownership import tie_at_startup
 from service.install.restore import RestoreOptions, restore_backup
 from service.settings import Settings, load_settings
-from service.store import moving, transfer
-from service.store.backup import back_up
+from service.store.access.secrets import SecretStore
 from service.store.engine import open_databases, reading
-from service.store.requests import RequestStore
-from service.store.secrets import SecretStore
+from service.store.job_state.requests import RequestStore
+from service.store.recovery import moving, transfer
+from service.store.recovery.backup import back_up
 from tests.builders import NOW, spec
 from tests.databases import Databases
 from tests.moved_rows import ask, check_same_rows, move

@@ -9,8 +9,8 @@ import pytest
 from service.control.health.drill import Drill, Fault, Strike, is_over, outcomes, plan_next_fault
 from service.control.state.job import GenerationState, Phase, Snapshot
 from service.errors import Conflict
-from service.store.cordons import CordonStore
-from service.store.drills import DrillStore
+from service.store.job_state.drills import DrillStore
+from service.store.resources.cordons import CordonStore
 from tests.builders import NOW, at, generation, host, job, live, spec
 from tests.messages import has_code
 from tests.unit.api.bench import Bench

@@ -7,9 +7,9 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Seen
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.requests import RequestStore
 from tests.builders import NOW, host, job, live, report, spec
 from tests.databases import Databases
 from workers.common.messages.reason import Reason

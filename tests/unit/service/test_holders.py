@@ -14,13 +14,13 @@ from service.control.scheduling.holders import Holder, held_by, waits_for_capaci
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.controller.status import StatusWriter
-from service.store.allocations import holders
 from service.store.engine import reading, writing
-from service.store.jobs import JobStore, Versioned
+from service.store.job_state.jobs import JobStore, Versioned
+from service.store.job_state.listing import Listing
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.listing import Listing
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.resources.allocations import holders
 from service.store.tables import jobs
 from tests.builders import NOW, generation, host, report, spec
 from tests.databases import Databases

@@ -22,7 +22,7 @@ from workers.common.wire.protocol import MAX_FRAME, Member, Plan, encode
 from workers.numerics.grid import distances
 from workers.numerics.records import pack_records
 from workers.numerics.state import State, ids_digest
-from workers.rank import weights_hash
+from workers.rank.membership import weights_hash
 
 LARGEST = MAX_NUMBER - 1
 IPV6_ADDRESS = ":".join(["ffff"] * 8) + ":65535"

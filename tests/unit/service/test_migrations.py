@@ -11,20 +11,20 @@ import sqlalchemy as sa
 
 from service.control.effects import work_of
 from service.control.state.job import Phase
+from service.store.access.identity import IdentityStore
 from service.store.engine import Schema, disposing, migrate, open_engine, reading, writing
-from service.store.identity import IdentityStore
-from service.store.jobs import JobStore
-from service.store.listing import Listing
-from service.store.metrics import Series
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.listing import Listing
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.tables.identity import audit_log, users
+from service.store.telemetry.metrics import Series
 from tests.builders import NOW
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES, bring
+from workers.common.storage.checkpoints.lineage import read_lineage
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import read_lineage
-from workers.common.storage.loading import load_newest
 
 SCHEMAS: dict[str, Schema] = {"muster.db": "truth", "metrics.db": "bulk"}
 

@@ -23,11 +23,11 @@ from service.control.state.job import Exclusion, Host, Suspicion
 from service.control.state.observation import Capacity, Node, Notice, Reporting, Seen
 from service.controller.node_monitor import NodeMonitor
 from service.errors import Conflict, NotFound
-from service.store.cordons import CordonStore
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from tests.builders import NOW, at, capacity, live, report, spec
 from tests.databases import Databases
 from tests.unit.service.scheduling.builders import claim, offers_for

@@ -17,7 +17,7 @@ from service.errors import Unsupported
 from service.install.secret_files import FILES, check_secrets, link_secrets, read_optional
 from service.install.storage_setup import StorageOptions, build_config
 from service.settings import read_token
-from service.store.secret_key import load_key
+from service.store.access.secret_key import load_key
 from tests.messages import pattern
 from workers.common.errors import StorageError, StorageRefused
 from workers.common.storage.config import CONFIG_VARIABLE, PROXY_VARIABLES, S3Config, Timeouts, load_config, save_config

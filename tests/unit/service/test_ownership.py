@@ -20,10 +20,10 @@ from service.install import ownership as startup
 from service.install.ownership import tie_at_startup
 from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.settings import Settings
-from service.store.backup import back_up
 from service.store.inputs import InputStore
+from service.store.job_state.requests import RequestStore
 from service.store.ownership import MARKER, OwnershipStore
-from service.store.requests import RequestStore
+from service.store.recovery.backup import back_up
 from tests.builders import NOW, spec
 from tests.databases import Databases
 from tests.s3_server import FaultProxy, run_moto

@@ -15,9 +15,9 @@ from service.errors import Unsupported
 from service.install.home import free_port, is_free, own_address, prepare
 from service.settings import LOOPBACK, MAX_RAY_PATH_BYTES, Settings
 from service.store import mounts
-from service.store.backup import open_transaction
 from service.store.engine import open_engine
 from service.store.mounts import kind_of
+from service.store.recovery.backup import open_transaction
 
 LOCAL = "/dev/sda1 / ext4 rw 0 0\n"
 AUTOMOUNTED = "systemd-1 /home autofs rw,direct 0 0\nserver:/home /home nfs4 rw 0 0\n"

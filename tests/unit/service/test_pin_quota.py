@@ -13,8 +13,8 @@ from service.control.state.teams import Team
 from service.errors import InvalidFields
 from service.store import tables as t
 from service.store.engine import writing
-from service.store.requests import RequestStore
-from service.store.teams import TeamStore
+from service.store.job_state.requests import RequestStore
+from service.store.resources.teams import TeamStore
 from tests.builders import NOW, put_team, spec
 from tests.databases import Databases
 from tests.messages import has_code

@@ -9,12 +9,12 @@ import pytest
 import sqlalchemy as sa
 
 from service.errors import StoreUnwritable
-from service.store import points as stored
-from service.store.bulk import BulkStore
 from service.store.bulk_tables import blocks, points
 from service.store.engine import insert_many, reading, writing
 from service.store.lease import new_term
-from service.store.metrics import Series, count_points, find_last_value, find_latest, find_points
+from service.store.telemetry import points as stored
+from service.store.telemetry.bulk import BulkStore
+from service.store.telemetry.metrics import Series, count_points, find_last_value, find_latest, find_points
 from tests.builders import NOW, at
 from tests.databases import Databases
 from tests.eventually import eventually

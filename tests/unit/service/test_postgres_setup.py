@@ -17,8 +17,8 @@ from service.install.doctor import examine
 from service.install.home import prepare
 from service.settings import Settings
 from service.store.engine import disposing, open_engine, reading
-from service.store.postgres_dump import write_dump
 from service.store.postgres_setup import check_url, explain_refusal
+from service.store.recovery.postgres_dump import write_dump
 from tests.postgres import translated
 from workers.common.messages.reason import kind_of
 

@@ -10,7 +10,7 @@ from service.control.state.job import GenerationSpeed, PastFailure, Snapshot
 from tests.builders import DIGEST, job
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
-from workers.common.storage.lineage import KEPT_SEALS, Broken, Checkpoint, Seal, select_obsolete_seals
+from workers.common.storage.checkpoints.lineage import KEPT_SEALS, Broken, Checkpoint, Seal, select_obsolete_seals
 
 DAY_IN_STEPS = 86_400
 

@@ -13,7 +13,7 @@ from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Seen
 from tests.builders import at, host, job, live, report, spec
 from workers.common.messages.reason import kind_of
-from workers.rank.step_times import MIN_STEPS_MEASURED, StepTimes
+from workers.rank.telemetry.step_times import MIN_STEPS_MEASURED, StepTimes
 from workers.rollouts import timing
 
 ROWS = 8

@@ -7,10 +7,10 @@ import pytest
 
 from service.control.effects import work_of
 from service.errors import Conflict, NotFound, Unsupported
-from service.store import secrets as module
+from service.store.access import secrets as module
+from service.store.access.secret_key import KEY_FILE, ensure_key
+from service.store.access.secrets import NotSecretOwner, SecretStore
 from service.store.engine import writing
-from service.store.secret_key import KEY_FILE, ensure_key
-from service.store.secrets import NotSecretOwner, SecretStore
 from service.store.tables import teams
 from service.store.tables.identity import team_secrets
 from tests.builders import NOW, job, spec

@@ -26,9 +26,9 @@ from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_migration import migrate_storage
 from service.presence import announce_host
 from service.settings import Settings, load_settings, service_mark
-from service.store.backup import back_up
 from service.store.engine import reading
 from service.store.ownership import MARKER, OwnershipStore, load_tie, require_owned
+from service.store.recovery.backup import back_up
 from tests.builders import NOW
 from tests.databases import Databases
 from tests.eventually import eventually

@@ -9,10 +9,10 @@ from service.control.lifecycle.draft import Decision
 from service.control.state.job import HostState, Phase
 from service.control.state.observation import Seen, Starting
 from service.controller.status import StatusWriter
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.queries import Queries
-from service.store.requests import RequestStore
 from tests.builders import NOW, host, live, report, spec
 from tests.databases import Databases
 

@@ -22,18 +22,18 @@ from service.control.state.job import Event, Generation, GenerationState, Host, 
 from service.control.state.observation import Node
 from service.errors import Conflict, Fenced, LeaseLost, NotFound
 from service.store import tables as t
-from service.store.bulk import BulkStore
 from service.store.bulk_tables import bulk_metadata
-from service.store.cordons import CordonStore
-from service.store.drills import DrillStore
 from service.store.engine import MIGRATIONS, list_versions, migrate, reading, writing
-from service.store.jobs import JobStore, RankRow, Versioned
+from service.store.job_state.drills import DrillStore
+from service.store.job_state.jobs import JobStore, RankRow, Versioned
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import FileLease, new_term
-from service.store.logs import Wanted
-from service.store.metrics import Series
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.resources.cordons import CordonStore
 from service.store.rows import generation_from
+from service.store.telemetry.bulk import BulkStore
+from service.store.telemetry.logs import Wanted
+from service.store.telemetry.metrics import Series
 from tests.builders import NOW, at, generation, host, live, spec
 from tests.databases import Databases
 from workers.common.messages.reason import Reason
@@ -192,7 +192,7 @@ def test_commit_reloads_only_generations_that_may_have_changed(bench: Bench, mon
         read.append(row["number"])
         return generation_from(row)
 
-    monkeypatch.setattr("service.store.jobs.generation_from", counted)
+    monkeypatch.setattr("service.store.job_state.jobs.generation_from", counted)
     for number in range(2, 6):
         before = after.snapshot
         ended = replace(

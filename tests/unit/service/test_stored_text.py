@@ -8,12 +8,12 @@ import sqlalchemy as sa
 from service.control.state.job import Event
 from service.control.state.observation import Node
 from service.store import tables as t
-from service.store.bulk import BulkStore
 from service.store.bulk_tables import lines, points
 from service.store.engine import reading, writing
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.requests import RequestStore
+from service.store.telemetry.bulk import BulkStore
 from service.store.text import clean_text
 from tests.builders import NOW, spec
 from tests.databases import Databases

@@ -11,8 +11,8 @@ from service.settings import ROOT
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import decode, encode
 from workers.common.wire.reports import Failure, RankReport
-from workers.numerics.voting import FaultAttribution
-from workers.rank.auditing import Auditor
+from workers.numerics.policies.voting import FaultAttribution
+from workers.rank.features.auditing import Auditor
 from workers.rank.rank_main import _failure
 
 DAY = 86400

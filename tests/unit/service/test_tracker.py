@@ -9,11 +9,11 @@ import pytest
 
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Phase
-from service.store.bulk import BulkStore
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.queries import Queries
+from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
-from service.store.queries import Queries
-from service.store.requests import RequestStore
+from service.store.telemetry.bulk import BulkStore
 from service.store.tracking import Point, Tracked, TrackStore
 from service.tracking.tracker import RETRY_AFTER, Tracker
 from tests.builders import NOW, spec

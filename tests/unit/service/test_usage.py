@@ -9,10 +9,10 @@ from service.control.lifecycle.draft import Decision
 from service.control.state.job import Host, HostState, Phase
 from service.store import tables as t
 from service.store.engine import migrate, open_engine, writing
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
 from service.store.lease import new_term
-from service.store.teams import TeamStore
-from service.store.usage import UsageStore
+from service.store.resources.teams import TeamStore
+from service.store.resources.usage import UsageStore
 from tests.builders import NOW, at, generation, spec
 from tests.databases import Databases
 

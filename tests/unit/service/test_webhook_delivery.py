@@ -15,12 +15,12 @@ from service.control.lifecycle.draft import Decision
 from service.control.state.job import GenerationState, Phase
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.jobs import JobStore
+from service.store.job_state.jobs import JobStore
+from service.store.job_state.requests import RequestStore
+from service.store.job_state.webhook_outbox import CLAIM_TIMEOUT, DeliveryOutbox, Outcome, enqueue_job_end
+from service.store.job_state.webhooks import Webhook, WebhookStore
 from service.store.lease import new_term
-from service.store.requests import RequestStore
 from service.store.tables.webhooks import deliveries, webhooks
-from service.store.webhook_outbox import CLAIM_TIMEOUT, DeliveryOutbox, Outcome, enqueue_job_end
-from service.store.webhooks import Webhook, WebhookStore
 from service.webhooks.deliverer import MAX_ATTEMPTS, Deliverer
 from service.webhooks.encryption import Endpoint, encrypt_endpoint
 from service.webhooks.formats import generate_secret
@@ -164,7 +164,7 @@ def test_a_commit_that_fails_after_enqueueing_leaves_no_delivery(bench, receiver
         raise SystemExit
 
     bench.add(receiver)
-    monkeypatch.setattr("service.store.jobs.enqueue_job_end", enqueue_then_crash)
+    monkeypatch.setattr("service.store.job_state.jobs.enqueue_job_end", enqueue_then_crash)
     with pytest.raises(SystemExit):
         bench.end()
     assert (bench.rows(), bench.jobs.load("j1").snapshot.job.phase) == ([], Phase.WAITING)

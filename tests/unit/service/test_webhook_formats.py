@@ -6,7 +6,7 @@ from email.utils import format_datetime
 
 import pytest
 
-from service.store.webhook_outbox import DeliveryAttempt
+from service.store.job_state.webhook_outbox import DeliveryAttempt
 from service.webhooks.chat_text import MAX_TEXT_BYTES, render_event
 from service.webhooks.deliverer import MAX_DELAY, decide_outcome
 from service.webhooks.formats import detect_format

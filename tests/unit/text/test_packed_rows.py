@@ -16,8 +16,8 @@ from tests.builders import job
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import chat, list_codes, write_records
 from workers.common.errors import ProgramError
+from workers.common.storage.artifacts.replays import ReplayRequest, request_key
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.replays import ReplayRequest, request_key
 from workers.common.wire.reports import RankReport
 from workers.text.dataset import TextOptions, load_dataset, preview
 from workers.text.loader import inherit_legacy_reading

@@ -33,9 +33,9 @@ from tests.unit.tokens.corpora import (
 )
 from workers.common.errors import StepAborted, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason, kind_of, kinds_in
+from workers.common.storage.checkpoints.lineage import relocate_inputs
 from workers.common.storage.config import CONFIG_VARIABLE, NODE_PROXIES_VARIABLE, Timeouts, save_config
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import relocate_inputs
 from workers.common.storage.retrying import DELAYS
 from workers.host.hang_rules import StartupClock
 from workers.host.storage_access import export_access

@@ -10,8 +10,8 @@ import pytest
 
 from tests.unit.tokens.corpora import join, load, make_documents, refused, write_output, write_pair
 from workers.common.messages.reason import kind_of, parts_of
+from workers.common.storage.checkpoints.lineage import relocate_inputs
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import relocate_inputs
 from workers.data.mixture import create_mixture
 from workers.tokens import matching
 from workers.tokens.matching import Place, ProbedFile, find_places

@@ -64,15 +64,15 @@ class FlakyStore(FolderStorage):
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    for module in ("common.storage.retrying", "common.storage.checkpoint", "rank.saving"):
+    for module in ("common.storage.retrying", "common.storage.checkpoints.checkpoint", "rank.checkpoints.saving"):
         monkeypatch.setattr(f"workers.{module}.RETRY_SECONDS", 0.001)
-    for module in ("common.storage.checkpoint", "script.training"):
+    for module in ("common.storage.checkpoints.checkpoint", "script.training"):
         monkeypatch.setattr(f"workers.{module}.POLL_SECONDS", 0.001)
-    for module in ("staging", "folder"):
+    for module in ("checkpoints.staging", "folder"):
         monkeypatch.setattr(f"workers.common.storage.{module}.CHUNK_BYTES", 1 << 14)
-    monkeypatch.setattr("workers.common.storage.staging.STAGING_BYTES", 100_000)
-    monkeypatch.setattr("workers.common.storage.checkpoint.MAX_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr("workers.data.mirror.CLOCK_TICK_SECONDS", 0.0)
+    monkeypatch.setattr("workers.common.storage.checkpoints.staging.STAGING_BYTES", 100_000)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.MAX_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr("workers.data.files.mirror.CLOCK_TICK_SECONDS", 0.0)
     monkeypatch.setattr("os.fsync", lambda _: None)
     made = FlakyStore(tmp_path / "store")
     monkeypatch.setattr(DELAYS, "handler", lambda why, request: made.delays.append(why))

@@ -24,9 +24,9 @@ from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.update_stats import LocalStats, UpdateStats
-from workers.rank.step_commit import StepCommit
-from workers.rank.step_monitor import StepMonitor
-from workers.rank.tensor_names import TensorNames
+from workers.rank.membership.step_commit import StepCommit
+from workers.rank.membership.tensor_names import TensorNames
+from workers.rank.telemetry.step_monitor import StepMonitor
 
 HEADER = Header(0, 0, 1, False, b"", ())
 RECORDS = StepRecords(pack_records([MicroBatchRecord(0, 1, 0.5, 1.0, b"", {})]))

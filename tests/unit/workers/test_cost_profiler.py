@@ -18,7 +18,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.profiler_process import TOO_LARGE, measure, refuse_too_large
 from workers.common.storage.backends import open_storage
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.costs import Link, Survey
 from workers.common.wire.protocol import Measure, Member, Plan
 from workers.host.cost_profiler import CostProfiler

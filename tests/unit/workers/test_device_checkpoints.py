@@ -9,12 +9,12 @@ import pytest
 
 from tests.eventually import eventually
 from tests.unit.workers.test_streaming import FROZEN, begin, load, make_state, storage
-from workers.common.storage import checkpoint, on_demand, shards
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.copies import Copier
-from workers.common.storage.tensors import DeviceTensor, compute_checksum
-from workers.rank.saving import stretch_interval
-from workers.rank.state_sync import _view_range
+from workers.common.storage.checkpoints import checkpoint, on_demand, shards
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.copies import Copier
+from workers.common.storage.checkpoints.tensors import DeviceTensor, compute_checksum
+from workers.rank.checkpoints.saving import stretch_interval
+from workers.rank.membership.state_sync import _view_range
 
 __all__ = ["storage"]
 

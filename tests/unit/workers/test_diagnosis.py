@@ -5,14 +5,14 @@ import math
 import numpy as np
 import pytest
 
-from workers.common.storage.lineage import Checkpoint, select_kept
-from workers.common.storage.replays import summarize_verification
+from workers.common.storage.artifacts.replays import summarize_verification
+from workers.common.storage.checkpoints.lineage import Checkpoint, select_kept
 from workers.common.wire.protocol import AnomalyPolicy
 from workers.data.cache import FOLDER_VARIABLE
-from workers.numerics import voting
-from workers.numerics.anomalies import History, StepReading, find_anomaly
 from workers.numerics.digests import CHUNK, NON_FINITE, GradientHasher, add_digests
 from workers.numerics.flat_buffer import lay_out
+from workers.numerics.policies import voting
+from workers.numerics.policies.anomalies import History, StepReading, find_anomaly
 from workers.text.dataset import TextOptions, load_dataset
 
 POLICY = AnomalyPolicy("skip", budget=1, window=10, loss_factor=3, gradient_factor=5)

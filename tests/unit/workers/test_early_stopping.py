@@ -7,8 +7,8 @@ import pytest
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import PLACEHOLDERS
 from workers.common.wire.protocol import Monitor, decode, encode
-from workers.numerics.early_stopping import MonitorState, observe, should_stop
-from workers.rank.state_sync import StateExtras
+from workers.numerics.policies.early_stopping import MonitorState, observe, should_stop
+from workers.rank.membership.state_sync import StateExtras
 
 
 @pytest.mark.parametrize(("mode", "sign"), [("min", 1), ("max", -1)])

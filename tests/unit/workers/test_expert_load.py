@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from workers.numerics.expert_load import ExpertLoad
+from workers.numerics.policies.expert_load import ExpertLoad
 
 
 def list_warnings(route, steps, steps_total=1000):

@@ -20,9 +20,9 @@ from tests.eventually import eventually
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.reason import NOTHING, Reason, kinds_in
 from workers.common.storage import retrying
+from workers.common.storage.checkpoints.lineage import put_result, read_result
 from workers.common.storage.disks import probe_disk
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import put_result, read_result
 from workers.common.wire.activity import Activity, ActivityPage, provide_page, read_page
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import decode, encode

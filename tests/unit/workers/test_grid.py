@@ -8,7 +8,7 @@ from tests.messages import pattern
 from workers.common.errors import DivergenceError
 from workers.common.wire.protocol import Layout, Member, Plan
 from workers.numerics.grid import Grid, distances, peers_of
-from workers.rank.regroup import Start, plan_copy_rounds
+from workers.rank.membership.regroup import Start, plan_copy_rounds
 
 COUNTS = st.integers(1, 150)
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from tests.messages import has_code
 from workers.common.local_spec import validate, work_of
 from workers.common.messages.reason import kind_of
+from workers.common.storage.artifacts.hccl_records import JOINED_STORAGE, read_records, write_record
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
-from workers.common.storage.hccl_records import JOINED_STORAGE, read_records, write_record
 from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.hccl import COMMANDS, HcclRecord, HcclStatus, check_rank_count, decide_hccl, list_peer_speeds
 from workers.host import hccl, telemetry

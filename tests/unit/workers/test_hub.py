@@ -18,8 +18,8 @@ from tests.messages import has_code, pattern
 from tests.mock_hub import replace_hub_variables, serve_hub
 from workers.common.errors import HubUnavailable, ProgramError
 from workers.common.messages.reason import Reason, error_code, kinds_in
+from workers.common.storage.checkpoints.lineage import Checkpoint, branch
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, branch
 from workers.common.wire.hub_access import read_hub_access
 from workers.common.wire.progress import STARTUP, Progress
 from workers.host.environment import environment

@@ -7,10 +7,10 @@ import pytest
 
 from tests.unit.api.test_checkpoint_traffic import CountingFolder
 from workers.common.errors import CorruptFile
-from workers.common.storage import lineage
-from workers.common.storage.checkpoint import assign
-from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find, find_best_step
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.checkpoint import assign
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.verifying import find, find_best_step
 
 WINDOW = 200
 PADDING = 100_000

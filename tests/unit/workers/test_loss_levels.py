@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from tests.messages import has_code
 from workers.common.wire.protocol import AnomalyPolicy
-from workers.numerics import anomalies
-from workers.numerics.anomalies import History, StepReading
+from workers.numerics.policies import anomalies
+from workers.numerics.policies.anomalies import History, StepReading
 
 SKIP = AnomalyPolicy("skip", budget=10, window=100, loss_factor=2, gradient_factor=5, rollback_steps=100)
 ROLLBACK = replace(SKIP, action="rollback")

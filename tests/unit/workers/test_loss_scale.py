@@ -3,7 +3,7 @@
 import pytest
 
 from workers.numerics.clipping import add_squares, compute_clip_factor
-from workers.numerics.loss_scale import (
+from workers.numerics.policies.loss_scale import (
     GROWTH_INTERVAL,
     INITIAL_SCALE,
     MIN_SCALE,

@@ -13,12 +13,12 @@ from tests.unit.workers.test_streaming import begin, storage  # noqa: F401
 from workers.collectives.gather import gather_bytes
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import key
+from workers.common.storage.checkpoints.lineage import key
 from workers.common.wire.protocol import Layout
 from workers.numerics.state import State
-from workers.rank import manifest_size
-from workers.rank.checkpointer import Checkpointer
-from workers.rank.tensor_names import TensorNames
+from workers.rank.checkpoints import manifest_size
+from workers.rank.features.checkpointer import Checkpointer
+from workers.rank.membership.tensor_names import TensorNames
 from workers.weights.index import Origin
 
 # ruff: noqa: F811 - `storage` is a fixture

@@ -23,7 +23,7 @@ from workers.data.prefetch import loader as loading
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Evaluation, Program
-from workers.rank.resuming import find_data_change
+from workers.rank.checkpoints.resuming import find_data_change
 from workers.rank_hooks import RankHooks
 
 MICRO_BATCHES = 4

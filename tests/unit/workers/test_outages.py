@@ -20,11 +20,11 @@ from tests.unit.workers.test_scripts import among
 from tests.unit.workers.test_streaming import allocating_at_most, begin, flip_last_bit, load, make_state
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Backlog, Save, Saver, wait_for_pieces
+from workers.common.storage.checkpoints.checkpoint import Backlog, Save, Saver, wait_for_pieces
+from workers.common.storage.checkpoints.lineage import read_lineage, remove_debris, seal
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import read_lineage, remove_debris, seal
 from workers.common.storage.retrying import DELAYS, RetryingStorage, locate_client
-from workers.common.storage.verifying import find
 from workers.rank.host_channel import HostChannel
 from workers.script import start_checkpoint
 
@@ -117,7 +117,7 @@ def test_a_save_repairs_a_corrupt_frozen_object_for_all_checkpoints(store, monke
     flip_last_bit(store, *store.list("jobs/j/frozen"))
     assert find(store, "j", 1) is None
     if not is_restarted:
-        monkeypatch.setattr("workers.common.storage.shards.REMOTE_REVERIFY_SECONDS", 0)
+        monkeypatch.setattr("workers.common.storage.checkpoints.shards.REMOTE_REVERIFY_SECONDS", 0)
     begin(store.client, make_state(), 2, saver=None if is_restarted else saver, frozen=frozenset("a")).wait()
     assert all(find(store, "j", step) for step in (1, 2))
     assert_equal(load(store).tensors, make_state())
@@ -175,7 +175,7 @@ def test_an_empty_shard_verifies(store):
 
 
 def test_waiting_for_a_long_upload_is_reported(store, monkeypatch):
-    monkeypatch.setattr("workers.common.storage.checkpoint.SLOW_SECONDS", 0.0)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.SLOW_SECONDS", 0.0)
     warnings = []
     store.fault = lambda key: not eventually(lambda: warnings)
     begin(store.client, make_state(), saver=Saver(store.client, lambda *_: None, warnings.append)).wait()
@@ -183,15 +183,17 @@ def test_waiting_for_a_long_upload_is_reported(store, monkeypatch):
 
 
 def test_waiting_for_a_writer_backs_off(store, monkeypatch):
-    monkeypatch.setattr("workers.common.storage.checkpoint.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.POLL_SECONDS", 0.02)
     slept = []
-    monkeypatch.setattr("workers.common.storage.checkpoint.time", type("Clock", (), {"sleep": slept.append}))
+    monkeypatch.setattr(
+        "workers.common.storage.checkpoints.checkpoint.time", type("Clock", (), {"sleep": slept.append})
+    )
     assert wait_for_pieces(store.client, Save("j", 1, 1, 0, 1, {}), lambda _: sum(slept) > 60) is None
     assert len(store.requests) < 80
 
 
 def test_a_rank_reads_only_its_share_and_resumes_failed_reads(store, monkeypatch):
-    monkeypatch.setattr("workers.common.storage.loading.MAX_PARALLEL_READ_BYTES", 100_000)
+    monkeypatch.setattr("workers.common.storage.checkpoints.loading.MAX_PARALLEL_READ_BYTES", 100_000)
     odd = {"empty": np.zeros((0, 3), np.float32), "scalar": np.array(7, np.int64), "half": np.ones(3, np.float16)}
     state = make_state("abcde") | odd
     begin(store.client, make_state("abcde") | {name: value * 0 for name, value in odd.items()}).wait()

@@ -181,7 +181,7 @@ def test_bfloat16_round_trips() -> None:
     code = """
 import mindspore as ms, numpy as np
 from workers.numerics.state import State
-from workers.common.storage.tensors import is_float, pack, unpack
+from workers.common.storage.checkpoints.tensors import is_float, pack, unpack
 half = ms.Tensor(np.arange(6).reshape(2, 3) / 3, ms.bfloat16).asnumpy()
 state = State({"half": half, "one": np.ones(1)}, ("half",))
 before = state.digest()

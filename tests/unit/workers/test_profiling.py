@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
+from workers.common.storage.artifacts.profiles import parts_of, timeline
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.profiles import parts_of, timeline
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Member, Plan
-from workers.rank import step_profiler as profiling
-from workers.rank.step_profiler import Profiling
-from workers.rank.trace import Operator
+from workers.rank.telemetry import step_profiler as profiling
+from workers.rank.telemetry.step_profiler import Profiling
+from workers.rank.telemetry.trace import Operator
 
 PLAN = Plan("j1", 1, 1, tuple(Member(rank, rank + 1, "", rank, rank + 1) for rank in range(3)), "", None)
 SPENT: Any = SimpleNamespace(total=0.5, report_seconds=lambda: {"whole": 0.5, "graph": 0.25})

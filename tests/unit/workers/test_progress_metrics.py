@@ -14,7 +14,7 @@ from workers.data.mixture import Mixture
 from workers.numerics.records import StepRecords, pack_records
 from workers.numerics.sampling import Sampling
 from workers.program import Program
-from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
+from workers.rank.telemetry.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
 
 SAMPLING = Sampling(8, 256, 4, 0, is_stream=True)
 

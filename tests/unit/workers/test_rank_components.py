@@ -28,7 +28,7 @@ from workers.numerics.flat_buffer import LINE, lay_out, slices
 from workers.numerics.state import EMPTY, State, ids_digest, pack_sample_ids, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import (
+from workers.rank.membership.regroup import (
     Continue,
     LeaveFor,
     aborts_generation,

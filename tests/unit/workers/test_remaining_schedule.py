@@ -7,10 +7,10 @@ import pytest
 
 from tests.messages import has_code, pattern
 from workers.common.errors import ProgramError
-from workers.numerics.lr_schedule import DECAYS, RemainingSchedule, Schedule
 from workers.numerics.optimizer_state import RATE
+from workers.numerics.policies.lr_schedule import DECAYS, RemainingSchedule, Schedule
 from workers.numerics.state import Setting, State
-from workers.rank.resuming import check_remaining_schedule, digest_settings
+from workers.rank.checkpoints.resuming import check_remaining_schedule, digest_settings
 
 
 def test_the_end_of_a_schedule_follows_its_last_rate_above_the_minimum():

@@ -11,8 +11,8 @@ from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Layout, Member, Plan, encode
 from workers.numerics.grid import peers_of
 from workers.numerics.state import State
-from workers.rank import replica_sync
-from workers.rank.replica_sync import ReplicaSync, find_holders, plan_chunks
+from workers.rank.membership import replica_sync
+from workers.rank.membership.replica_sync import ReplicaSync, find_holders, plan_chunks
 
 HEADER = Header(0, 0, 1, False, b"", ())
 

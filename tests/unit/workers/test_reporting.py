@@ -6,7 +6,7 @@ from typing import Any
 from workers.common.wire.headers import Header
 from workers.common.wire.reports import RankReport, Record
 from workers.numerics.sampling import Sampling
-from workers.rank.reporting import MAX_REPORTERS, Reporting, is_reporter
+from workers.rank.telemetry.reporting import MAX_REPORTERS, Reporting, is_reporter
 
 MANY = 40
 

@@ -13,8 +13,8 @@ from workers.numerics import grid
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import State
 from workers.rank.handover import plan_transfer, transfer_state
+from workers.rank.membership.state_sync import StateExtras
 from workers.rank.resharding import Partitions
-from workers.rank.state_sync import StateExtras
 
 OLD, NEW, OTHER, REFUSED = (Mesh(Layout(stages=stages)) for stages in (1, 2, 3, 4))
 

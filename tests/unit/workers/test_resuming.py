@@ -8,7 +8,7 @@ from workers.common.errors import ProgramError
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Setting, State
-from workers.rank.resuming import apply_settings, describe_sampling_change, digest_settings, digest_tensors
+from workers.rank.checkpoints.resuming import apply_settings, describe_sampling_change, digest_settings, digest_tensors
 
 RATE = "optimizer/learning_rate"
 

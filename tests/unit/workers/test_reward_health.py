@@ -8,10 +8,10 @@ import pytest
 
 from service.settings import ROOT
 from workers.common.rewards import Scores
-from workers.common.storage import rollouts as stored
+from workers.common.storage.artifacts import rollouts as stored
 from workers.common.storage.folder import FolderStorage
-from workers.numerics import reward_health as health
-from workers.numerics.anomalies import History
+from workers.numerics.policies import reward_health as health
+from workers.numerics.policies.anomalies import History
 from workers.recipes.finetune.objectives.advantages import assess_rewards
 from workers.recipes.finetune.parsing import read_params
 

@@ -10,9 +10,9 @@ from tests.unit.workers.flaky_store import store  # noqa: F401
 from tests.unit.workers.test_outages import assert_equal
 from tests.unit.workers.test_streaming import allocating_at_most, load, make_state
 from workers.common.errors import LossNotFinite
-from workers.common.storage.checkpoint import Save, Saver
-from workers.common.storage.copies import Copier
-from workers.common.storage.lineage import (
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.copies import Copier
+from workers.common.storage.checkpoints.lineage import (
     AUDIT,
     BEST,
     RESTORE_POINT,
@@ -24,8 +24,8 @@ from workers.common.storage.lineage import (
 )
 from workers.common.wire.headers import PendingSave
 from workers.common.wire.protocol import AnomalyPolicy
+from workers.rank.checkpoints.save_queue import QueuedSave, SaveQueue, can_complete, list_unpublished
 from workers.rank.rank_main import mark_step_rules
-from workers.rank.save_queue import QueuedSave, SaveQueue, can_complete, list_unpublished
 
 # ruff: noqa: F811 - `store` is a fixture
 

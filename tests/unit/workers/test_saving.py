@@ -9,13 +9,13 @@ import pytest
 
 from tests.eventually import eventually
 from workers.common.errors import PeerLost
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.activity import Activity, ActivityPage, read_page
 from workers.common.wire.protocol import Cadence, Member, Plan
 from workers.common.wire.reports import Record
-from workers.rank.saving import SaveRequest, SaveScheduler
+from workers.rank.checkpoints.saving import SaveRequest, SaveScheduler
 
 JOB = "job"
 STATE = {"w": np.arange(12, dtype=np.float32)}
@@ -183,7 +183,7 @@ def test_a_save_that_blocked_training_postpones_the_next_one(tmp_path: Path, mon
     saver = Saver(FolderStorage(tmp_path), lambda *_: None)
     saving = SaveScheduler(Cadence(0, 60), saver, ActivityPage(tmp_path / "phase"))
     later = time.monotonic() + 100
-    monkeypatch.setattr("workers.rank.saving.time", SimpleNamespace(monotonic=lambda: later))
+    monkeypatch.setattr("workers.rank.checkpoints.saving.time", SimpleNamespace(monotonic=lambda: later))
     assert saving.is_due()
     saving.blocked_seconds = 20
     assert not saving.is_due()

@@ -33,8 +33,9 @@ PROGRAM_MODULES = (
         for name in ("building", "context", "export_checks", "pretrained", "rewriting")
     ),
     *(f"workers/compute/optimizers/{name}" for name in ("adamw", "averaging")),
-    *(f"workers/numerics/{name}" for name in ("averaging", "early_stopping", "expert_load", "lr_", "reward_")),
-    *("workers/rank/rolling_out", "workers/data/mixture", "workers/data/stream", "workers/data/column_order"),
+    "workers/numerics/averaging",
+    *(f"workers/numerics/policies/{name}" for name in ("early_stopping", "expert_load", "lr_", "reward_")),
+    *("workers/rank/features/rolling_out", "workers/data/mixture", "workers/data/stream", "workers/data/column_order"),
     # A program's evaluation
     *("workers/compute/engine/evaluation", "workers/compute/engine/host_metrics", "workers/data/evaluation"),
     # Model parallelism, and planning it

@@ -14,9 +14,9 @@ import pytest
 from tests.messages import pattern
 from tests.unit.workers.test_scripts import among
 from workers.common.errors import StorageError
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
+from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
-from workers.common.storage.loading import load_newest
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Cadence, Member, Plan, Work
 from workers.common.wire.reports import RankReport, Record

@@ -11,9 +11,9 @@ from tests.messages import has_code
 from tests.unit.workers import test_script_training as scripts
 from tests.unit.workers.test_scripts import among
 from tests.unit.workers.test_streaming import assert_fence_blocks, begin, fail, load, make_state, storage  # noqa: F401
-from workers.common.storage import checkpoint, copies
-from workers.common.storage.checkpoint import Backlog, Saver, should_postpone
-from workers.common.storage.lineage import read_lineage
+from workers.common.storage.checkpoints import checkpoint, copies
+from workers.common.storage.checkpoints.checkpoint import Backlog, Saver, should_postpone
+from workers.common.storage.checkpoints.lineage import read_lineage
 from workers.common.storage.retrying import DELAYS
 
 # ruff: noqa: F811 - `storage` is a fixture

@@ -18,8 +18,8 @@ from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Record
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import EMPTY, Array, State, sha256_of
-from workers.rank.state_sync import StateExtras, _receive_state, synchronize_state
-from workers.rank.weights_hash import weights_sha256
+from workers.rank.membership.state_sync import StateExtras, _receive_state, synchronize_state
+from workers.rank.membership.weights_hash import weights_sha256
 
 
 def point(step: int) -> Record:
@@ -53,7 +53,7 @@ def test_lagging_ranks_get_the_state_and_unreported_records() -> None:
 
 @pytest.mark.parametrize("has_disk", [True, False])
 def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path):
-    monkeypatch.setattr("workers.rank.state_sync.STAGING_BYTES", 1000)
+    monkeypatch.setattr("workers.rank.membership.state_sync.STAGING_BYTES", 1000)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
     state = State({"v": np.array(3.0), "w": np.arange(200_000)}, ("w",))
     before = state.digest()
@@ -75,7 +75,7 @@ def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path)
 
 
 def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(monkeypatch):
-    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 48)
+    monkeypatch.setattr("workers.rank.membership.weights_hash.CHUNK_BYTES", 48)
     whole = {"a": np.arange(35.0).reshape(5, 7), "b": np.array(2), "c": np.zeros(0), "tied": np.arange(12)}
 
     def act(rank, group):
@@ -90,7 +90,7 @@ def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(monkeypatch):
 
 
 def test_the_hash_streams_remote_weights_in_bounded_memory(monkeypatch):
-    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 1 << 16)
+    monkeypatch.setattr("workers.rank.membership.weights_hash.CHUNK_BYTES", 1 << 16)
     whole = {name: np.full(1 << 20, ord(name), np.float16) for name in "abcd"}
 
     def act(rank, group):
@@ -106,7 +106,7 @@ def test_the_hash_streams_remote_weights_in_bounded_memory(monkeypatch):
 
 
 def test_the_hash_covers_the_averages_of_all_optimizer_shards_over_the_links_of_a_grid(monkeypatch):
-    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 48)
+    monkeypatch.setattr("workers.rank.membership.weights_hash.CHUNK_BYTES", 48)
     whole = {"a": np.arange(35.0), "b": np.array(2.0), "c": np.zeros(0), "d": np.arange(13.0)}
     whole |= {f"ema/{name}": np.asarray(value + 1) for name, value in whole.items()}
 

@@ -10,9 +10,9 @@ import pytest
 from tests.messages import has_code
 from workers.common.wire.protocol import AnomalyPolicy, Monitor
 from workers.common.wire.reports import Best, StepCounts
-from workers.numerics import anomalies
-from workers.numerics.anomalies import History, LossScaleReading, StepReading
-from workers.numerics.early_stopping import MonitorState, observe
+from workers.numerics.policies import anomalies
+from workers.numerics.policies.anomalies import History, LossScaleReading, StepReading
+from workers.numerics.policies.early_stopping import MonitorState, observe
 
 FAIL = AnomalyPolicy()
 SKIP = AnomalyPolicy("skip", budget=100, window=10, loss_factor=2, gradient_factor=5)

@@ -14,9 +14,8 @@ from tests.eventually import eventually
 from tests.messages import pattern
 from workers.common.errors import ProgramError, RestoreError, StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Save, Saver, assign
-from workers.common.storage.folder import FolderStorage, sync_path
-from workers.common.storage.lineage import (
+from workers.common.storage.checkpoints.checkpoint import Save, Saver, assign
+from workers.common.storage.checkpoints.lineage import (
     Broken,
     Checkpoint,
     Seal,
@@ -31,8 +30,9 @@ from workers.common.storage.lineage import (
     seal,
     select_valid_checkpoints,
 )
-from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.verifying import find
+from workers.common.storage.folder import FolderStorage, sync_path
 
 JOB = "j1"
 
@@ -340,7 +340,7 @@ def test_retiring_a_checkpoint_deletes_its_shards(storage: FolderStorage, tmp_pa
 
 
 def test_failed_write_is_retried_until_it_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.RETRY_SECONDS", 0.01)
     blocked = tmp_path / "s"
     errors = list[str]()
     numbers = list[int]()
@@ -367,7 +367,7 @@ def test_manifest_is_not_published_twice_after_a_spurious_error(
     storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two manifests would share the same shards, and deleting one would break the other."""
-    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.RETRY_SECONDS", 0.01)
     sync = sync_path
     failed = list[Path]()
 

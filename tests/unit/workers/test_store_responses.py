@@ -14,7 +14,8 @@ from tests.messages import pattern
 from tests.s3_server import BUCKET, Response, build_error, run_moto
 from tests.s3_vendors import PatchedStore
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable, WorkerError
-from workers.common.storage import deferred, multipart, s3, s3_listing
+from workers.common.storage import multipart, s3, s3_listing
+from workers.common.storage.checkpoints import deferred
 from workers.common.storage.config import NODE_PROXIES_VARIABLE, JobS3Config, Timeouts
 from workers.common.storage.probes import verify_storage
 from workers.tokens.buckets import Bucket

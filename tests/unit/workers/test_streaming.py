@@ -13,12 +13,12 @@ import safetensors.numpy
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from workers.common.errors import LossNotFinite, StorageError
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
+from workers.common.storage.checkpoints.index import StoredTensor, TensorSpec, locate_tensors
+from workers.common.storage.checkpoints.lineage import abandon, branch, read_lineage, remove_debris, retire
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.index import StoredTensor, TensorSpec, locate_tensors
-from workers.common.storage.lineage import abandon, branch, read_lineage, remove_debris, retire
-from workers.common.storage.loading import load_newest
-from workers.common.storage.verifying import find
 from workers.weights.formats import encode_safetensors
 from workers.weights.reading import concatenate, read_weights
 
@@ -51,11 +51,11 @@ class FaultyStorage(FolderStorage):
 
 @pytest.fixture
 def storage(tmp_path, monkeypatch):
-    for module in ("common.storage.staging", "common.storage.folder", "weights.reading"):
+    for module in ("common.storage.checkpoints.staging", "common.storage.folder", "weights.reading"):
         monkeypatch.setattr(f"workers.{module}.CHUNK_BYTES", 1 << 16)
-    monkeypatch.setattr("workers.common.storage.staging.STAGING_BYTES", 100_000)
-    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
-    monkeypatch.setattr("workers.common.storage.checkpoint.POLL_SECONDS", 0.001)
+    monkeypatch.setattr("workers.common.storage.checkpoints.staging.STAGING_BYTES", 100_000)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("workers.common.storage.checkpoints.checkpoint.POLL_SECONDS", 0.001)
     monkeypatch.setattr("os.fsync", lambda _: None)
     return FaultyStorage(tmp_path)
 
@@ -213,7 +213,7 @@ def test_a_frozen_weight_that_changes_is_stored_in_each_checkpoint(storage):
 
 @pytest.mark.parametrize("damage", [flip_last_bit, FolderStorage.delete])
 def test_a_save_repairs_a_frozen_file_for_all_checkpoints(storage, damage, monkeypatch):
-    monkeypatch.setattr("workers.common.storage.shards.REVERIFY_SECONDS", 0)
+    monkeypatch.setattr("workers.common.storage.checkpoints.shards.REVERIFY_SECONDS", 0)
     (saver := begin(storage, make_state(), frozen=FROZEN)).wait()
     damage(storage, storage.written[0])
     assert find(storage, "j", 1) is None

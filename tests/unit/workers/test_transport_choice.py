@@ -18,7 +18,7 @@ from workers.common.wire.hccl import is_one_mesh, name_mesh
 from workers.common.wire.protocol import Layout, Member, Plan
 from workers.compute.transport.hccl_library import RECEIVE, SEND, split_all_to_all
 from workers.numerics.mesh import list_communicators
-from workers.rank.transport_choice import (
+from workers.rank.features.transport_choice import (
     Offer,
     Why,
     choose_retry_seconds,

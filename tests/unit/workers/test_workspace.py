@@ -14,15 +14,20 @@ from tests.unit.workers.flaky_store import store  # noqa: F401
 from workers.common.errors import CorruptFile, StorageUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.packing import pack
-from workers.common.storage import lineage
+from workers.common.storage.artifacts.workspace import StoredWorkspace
+from workers.common.storage.artifacts.workspace_versions import (
+    STARTUP_FILE,
+    VersionWriter,
+    read_version,
+    return_to_version,
+)
 from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.verifying import find
-from workers.common.storage.workspace import StoredWorkspace
-from workers.common.storage.workspace_versions import STARTUP_FILE, VersionWriter, read_version, return_to_version
-from workers.data import mirror
-from workers.data.mirror import Mirror
-from workers.data.outputs import copy_workspace, is_workspace_file, list_output_files
+from workers.data.files import mirror
+from workers.data.files.mirror import Mirror
+from workers.data.files.outputs import copy_workspace, is_workspace_file, list_output_files
 from workers.host.gateway import Gateway
 from workers.host.process import folder_of, marks_below
 from workers.host.rank_host import _locate_workspace, clear

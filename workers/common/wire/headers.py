@@ -33,7 +33,7 @@ class PackedRecords(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PendingSave(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A pinned checkpoint that may not be published yet (workers/rank/save_queue.py)."""
+    """A pinned checkpoint that may not be published yet (workers/rank/checkpoints/save_queue.py)."""
 
     step: int
     generation: int

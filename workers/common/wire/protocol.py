@@ -63,7 +63,7 @@ class Precision(msgspec.Struct, frozen=True):
 
     compute: Literal["fp32", "fp16", "bf16"] = "fp32"
     loss_scale: float | str | None = None
-    """The spec's loss scale (workers/numerics/loss_scale.py)."""
+    """The spec's loss scale (workers/numerics/policies/loss_scale.py)."""
     activations: Literal["fp32", "fp16"] = "fp32"
     """The precision of activations between top-level cells."""
     gradients: Literal["fp32", "bf16"] = "fp32"
@@ -183,7 +183,7 @@ class Cadence(msgspec.Struct, frozen=True):
 
 
 class Monitor(msgspec.Struct, frozen=True):
-    """The spec's `keep_best` and `early_stopping` (workers/numerics/early_stopping.py)."""
+    """The spec's `keep_best` and `early_stopping` (workers/numerics/policies/early_stopping.py)."""
 
     metric: str
     mode: Literal["min", "max"]
@@ -193,7 +193,7 @@ class Monitor(msgspec.Struct, frozen=True):
 
 
 class AnomalyPolicy(msgspec.Struct, frozen=True):
-    """The spec's `on_anomaly` and `anomaly` (workers/numerics/anomalies.py)."""
+    """The spec's `on_anomaly` and `anomaly` (workers/numerics/policies/anomalies.py)."""
 
     action: Literal["fail", "skip", "rollback"] = "fail"
     budget: int = 0

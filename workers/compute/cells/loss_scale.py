@@ -1,6 +1,6 @@
 """The loss scale as training state, and its application in graphs.
 
-The rules are in workers/numerics/loss_scale.py.
+The rules are in workers/numerics/policies/loss_scale.py.
 """
 
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from collections.abc import Callable
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.numerics.loss_scale import DIVISORS, INITIAL_SCALE
+from workers.numerics.policies.loss_scale import DIVISORS, INITIAL_SCALE
 
 LOSS_SCALE_KEY = "precision/loss_scale"
 """The loss scale's key in the training state."""

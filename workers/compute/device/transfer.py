@@ -13,7 +13,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor
 
-from workers.common.storage.tensors import DeviceTensor, Readable, compute_checksum
+from workers.common.storage.checkpoints.tensors import DeviceTensor, Readable, compute_checksum
 from workers.compute.device.arithmetic import match_host_to_device
 from workers.compute.device.arrays import (
     LINK,

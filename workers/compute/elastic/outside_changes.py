@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from workers.common.storage.checkpoints.lineage import first_run_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import first_run_folder
 from workers.overlay.baseline import Stamp, read_stamp
 from workers.overlay.databases import WAL
 from workers.snapshot.files import NUMBERED_CHECKPOINT

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from workers.common.messages.reason import Reason, abridge
+from workers.common.storage.checkpoints.lineage import workspace_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import workspace_folder
 from workers.data.descriptors import list_own_writers
 from workers.overlay.upper import read_status
 from workers.snapshot.files import NUMBERED_CHECKPOINT

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.workspace import FILES, PARENTS, StoredWorkspace
+from workers.common.storage.artifacts.workspace import FILES, PARENTS, StoredWorkspace
 from workers.common.wire.protocol import Work
 from workers.compute.elastic.outside import OutsideFiles
-from workers.data.file_tree import scan_folders
-from workers.data.mirror import Mirror
+from workers.data.files.file_tree import scan_folders
+from workers.data.files.mirror import Mirror
 
 PARENT_NAME = "up"
 VIEW = "view"

@@ -29,8 +29,8 @@ from workers.compute.device.trials import run_trial
 from workers.data.evaluation_batches import add_part_names, list_monitored_metrics, name_part_metric
 from workers.data.evaluation_outputs import BatchOutputs, concatenate_batches, map_leaves
 from workers.data.seeding import preserving_generators, seed_sample
-from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
+from workers.numerics.policies.early_stopping import resolve_metric
 from workers.numerics.state import Array
 from workers.program import Evaluation, evaluates_loss, is_metric_object, refuse_name
 

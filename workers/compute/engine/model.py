@@ -29,8 +29,14 @@ from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
 from workers.numerics.digests import GradientHasher, are_finite
 from workers.numerics.flat_buffer import Floats, Kind, Slot, lay_out
-from workers.numerics.loss_scale import MIN_SCALE, find_divisor, find_min_scale, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
+from workers.numerics.policies.loss_scale import (
+    MIN_SCALE,
+    find_divisor,
+    find_min_scale,
+    resolve_loss_scale,
+    update_loss_scale,
+)
 from workers.numerics.state import Array, Setting
 
 GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}

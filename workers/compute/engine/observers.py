@@ -64,7 +64,7 @@ class ExecutorWrapper:
 
 
 class TracingExecutor(ExecutorWrapper):
-    """Records a trace (workers/numerics/voting.py). With `flips`, it sees gradients whose lowest bit is wrong."""
+    """Records a trace (numerics/policies/voting.py). With `flips`, it sees gradients whose lowest bit is wrong."""
 
     def __init__(self, engine: Step, *, flips: bool = False) -> None:
         super().__init__(engine)

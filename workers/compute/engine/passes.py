@@ -24,9 +24,9 @@ from workers.compute.engine.weight_exchange import StepHooks, WeightExchange
 from workers.compute.transport.pipeline import Boundary, Pipe, to_array
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
-from workers.numerics.anomalies import list_non_finite
 from workers.numerics.joining import MAX_JOINED, choose_passes, divide_subtree, join_columns, running_jointly
 from workers.numerics.mesh import RankGroups
+from workers.numerics.policies.anomalies import list_non_finite
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Forward, schedule_passes

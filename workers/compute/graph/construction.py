@@ -8,7 +8,7 @@ from mindspore import Parameter, nn
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import folder
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Precision, Work
 from workers.compute.cells.barriers import insert_barriers

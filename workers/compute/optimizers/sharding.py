@@ -7,7 +7,7 @@ from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import assign
+from workers.common.storage.checkpoints.checkpoint import assign
 from workers.common.wire.protocol import Layout
 from workers.compute.optimizers.factory import find_zero_from, read_settings
 from workers.compute.optimizers.gradient_hook import make_hooked_update

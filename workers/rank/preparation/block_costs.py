@@ -15,7 +15,7 @@ import msgspec
 
 from workers.common.errors import StorageError
 from workers.common.storage.backends import open_storage
-from workers.common.storage.lineage import survey_key
+from workers.common.storage.checkpoints.lineage import survey_key
 from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram

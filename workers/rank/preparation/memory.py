@@ -9,7 +9,7 @@ import msgspec
 
 from workers.common.errors import ProgramError, RestartRequired, StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import folder
+from workers.common.storage.checkpoints.lineage import folder
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.hccl import list_peer_speeds
 from workers.common.wire.protocol import Layout, MemoryBudget, Work

@@ -25,7 +25,7 @@ from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.profiler_process import encode_error, refuse_too_large
-from workers.common.storage.lineage import put_result, survey_key
+from workers.common.storage.checkpoints.lineage import put_result, survey_key
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.costs import CellCost, Cost, Survey
 from workers.common.wire.forks import JOB_PYTHONPATH

@@ -12,8 +12,8 @@ import xxhash
 
 from workers.common.errors import CorruptFile, ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage import lineage
-from workers.common.storage.index import StoredTensor, TensorSpec
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.index import StoredTensor, TensorSpec
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.wire.progress import STARTUP
 from workers.weights.formats import LazyTensor

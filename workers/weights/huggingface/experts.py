@@ -14,7 +14,7 @@ import numpy as np
 
 from workers.common.errors import ExportError
 from workers.common.messages.reason import Reason
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.common.storage.interface import Chunk
 from workers.weights.dtypes import read_array
 from workers.weights.formats import LazyTensor

@@ -14,7 +14,7 @@ import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Json, Reason
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.numerics.state import Array
 from workers.weights.dtypes import cast_tensor
 from workers.weights.formats import LazyTensor, encode_safetensors

@@ -6,10 +6,10 @@ from functools import partial
 from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Json, Reason
 from workers.common.redaction import redact_spec
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.artifacts.replays import list_reports, summarize_verification
+from workers.common.storage.checkpoints.index import TensorSpec
+from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.common.storage.interface import Chunk, Storage
-from workers.common.storage.lineage import Checkpoint
-from workers.common.storage.replays import list_reports, summarize_verification
 from workers.numerics.averaging import DECAY_KEY
 from workers.weights.dtypes import ExportDtype, cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors

@@ -16,8 +16,8 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.jobfolder import stored_recipe
 from workers.common.jobfolder.bundle import BundleError, check_name
 from workers.common.messages.reason import Json, Reason
-from workers.common.storage import lineage
-from workers.common.storage.index import TensorSpec
+from workers.common.storage.checkpoints import lineage
+from workers.common.storage.checkpoints.index import TensorSpec
 from workers.common.storage.interface import Storage
 from workers.weights.huggingface import prediction
 from workers.weights.huggingface.copies import select_copies, store_copies

@@ -17,8 +17,8 @@ import msgspec
 from workers.common.errors import HubUnavailable, ProgramError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoints.lineage import revisions_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import revisions_folder
 from workers.common.wire.hub_access import HubAccess
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, HubSnapshot, Repository, check_model_files

@@ -6,7 +6,7 @@ from typing import Any
 
 from mindspore import Parameter, nn
 
-from workers.common.storage.checkpoint import assign
+from workers.common.storage.checkpoints.checkpoint import assign
 from workers.compute.cells.graphs import Apply
 from workers.compute.device.arrays import Value
 from workers.compute.optimizers.deferred import initialize

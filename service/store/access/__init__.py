@@ -1,0 +1,1 @@
+"""Users, tokens, secrets and the audit log."""

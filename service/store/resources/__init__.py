@@ -1,0 +1,1 @@
+"""The cluster's capacity and its use: nodes, teams, allocations and usage."""

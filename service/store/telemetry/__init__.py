@@ -1,0 +1,1 @@
+"""Ingestion and queries of the bulk database: metrics, logs and fingerprints."""

@@ -1,0 +1,1 @@
+"""Stored objects other than checkpoints, such as uploads, workspaces, traces and completions."""

@@ -1,0 +1,1 @@
+"""Checkpoints in the storage: their files, their lineage, and how they are saved, loaded and verified."""

@@ -1,0 +1,1 @@
+"""Saving and restoring of a rank's state."""
