@@ -20,10 +20,10 @@ SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes tests/conformance tests/cud
 # `make check`, the demo's test and `make test-mechanisms` divide the tests of CI by their markers.
 NOT_QUICK := slow or system or postgres or browser or mindspore or ray or cluster or release
 NOT_CI := endurance or arm
-# Starts the slowest files first; see tests/durations.py.
+# Starts the slowest files first; see tests/support/selection/durations.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 SAMPLE := --sample
-# A sampled case that fails runs every time from then on; see tests/failed_cases.py.
+# A sampled case that fails runs every time from then on; see tests/support/selection/failed_cases.py.
 SUITE = $(BIN)/pytest -q $(SAMPLE) --record-failures
 # Three workers keep two cores busy. A fourth only prolongs each test, and with it the polling of its service.
 TEST_WORKERS ?= 3
@@ -123,7 +123,7 @@ $(JS_TOOLS)/.installed: deploy/tools/javascript/package.json deploy/tools/javasc
 	npm ci --prefix $(@D) $(NPM_FLAGS)
 	@touch $@
 
-one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
+one: setup ## run selected tests: make one T="tests/unit/service/control/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
 
 cann: setup ## build the CANN emulator of the tests into .tools/cann; needs g++
@@ -184,7 +184,7 @@ test-image: system setup ## build the Dockerfile with Buildah, and run the Compo
 	$(BIN)/pytest -q --durations=5 tests/deploy/test_built_image.py
 
 # These files load all cores, need 15 GB of memory, or depend on timing.
-ALONE := tests/e2e/test_false_alarms.py tests/e2e/test_large_models.py tests/nodes/test_bad_nodes.py tests/nodes/test_slurm.py tests/nodes/test_soak.py
+ALONE := tests/e2e/faults/test_false_alarms.py tests/e2e/recipes/test_large_models.py tests/nodes/test_bad_nodes.py tests/nodes/test_slurm.py tests/nodes/test_soak.py
 endurance: system setup tools test-arm $(TOOLS)/slurm/.installed ## run the long tests that CI omits (hours on two cores)
 	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance $(ALONE:%=--ignore=%)
 	$(BIN)/pytest -q -m endurance $(ALONE)

@@ -14,8 +14,8 @@ from typer.main import get_command
 
 from api.cli.overview import CompactHelp
 from service.proxies import bypass_proxies
-from tests.changes import is_touched, list_changed_files
-from tests.durations import (
+from tests.support.selection.changes import is_touched, list_changed_files
+from tests.support.selection.durations import (
     COLLECTED,
     CURRENCY_TEST,
     DurationRecorder,
@@ -25,10 +25,10 @@ from tests.durations import (
     order_files,
     read_durations,
 )
-from tests.failed_cases import FAILED_CASES, FailureRecorder, read_failed_cases
-from tests.postgres import Postgres, running
-from tests.repeats import RUNS_ALWAYS, SAMPLED, find_mechanism
-from tests.sampling import ROOT, SEED_VARIABLE, find_omitted, runs_always, session_seed
+from tests.support.selection.failed_cases import FAILED_CASES, FailureRecorder, read_failed_cases
+from tests.support.selection.repeats import RUNS_ALWAYS, SAMPLED, find_mechanism
+from tests.support.selection.sampling import ROOT, SEED_VARIABLE, find_omitted, runs_always, session_seed
+from tests.support.servers.postgres import Postgres, running
 
 # The tests connect to loopback servers, which must bypass any configured proxy.
 os.environ.update(bypass_proxies(os.environ))
@@ -105,7 +105,7 @@ def pytest_collection():
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the markers that follow from tests/repeats.py and durations.json, before `-m` reads them."""
+    """Add the markers that follow from repeats.py and durations.json, before `-m` reads them."""
     if mechanism := find_mechanism(item.nodeid):
         item.add_marker(mechanism.sample, append=False)
     if item.get_closest_marker("sample"):

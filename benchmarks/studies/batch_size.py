@@ -16,8 +16,8 @@ from tokenizers import Tokenizer
 from benchmarks.recipe_jobs import LORA_RANK, fetch_model, write_records
 from benchmarks.report import Json
 from benchmarks.studies.output import print_header, print_row
-from tests.fork_servers import SERVERS
-from tests.real_texts import read_summaries
+from tests.support.datasets.real_texts import read_summaries
+from tests.support.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 from workers.recipes.finetune import FOLDER

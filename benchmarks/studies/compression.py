@@ -32,8 +32,8 @@ import msgspec
 
 from benchmarks.studies.output import print_header, print_row
 from service.settings import ROOT
-from tests.fork_servers import SERVERS
-from tests.network import ip, slow_down, space_of, switched
+from tests.support.fork_servers import SERVERS
+from tests.support.network import ip, slow_down, space_of, switched
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.local_spec import work_of
 from workers.common.wire.forks import Kind
@@ -86,7 +86,7 @@ class TwoNodeRun(LocalRun):
 
     def __init__(self, fields: dict[str, Any], folder: Path, scratch: Path, addresses: Mapping[str, str]) -> None:
         self._addresses = addresses
-        kind = Kind("tests.namespaced_rank", SERVERS.kind.loads)
+        kind = Kind("tests.support.namespaced_rank", SERVERS.kind.loads)
         super().__init__(fields, folder, RANKS, scratch, replace(SERVERS, kind=kind))
 
     def _start(self, host: int, layout: Layout, mesh_position: int) -> RankProcess:

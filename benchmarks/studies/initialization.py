@@ -7,8 +7,8 @@ from itertools import product
 from pathlib import Path
 
 from benchmarks.studies.output import print_header, print_row
-from tests.fork_servers import SERVERS
-from tests.real_texts import write_tokens
+from tests.support.datasets.real_texts import write_tokens
+from tests.support.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 from workers.recipes.finetune import FOLDER

@@ -1,7 +1,7 @@
 """The Hugging Face model families whose `config.json` the planner can read, and their architectural differences.
 
 The families of the fine-tuning recipe are included. Parameter counts are tested against transformers.
-After adding a family, regenerate the reference counts with tests/unit/service/parameter_counts.py.
+After adding a family, regenerate the reference counts with tests/unit/service/planning/parameter_counts.py.
 """
 
 from collections.abc import Mapping

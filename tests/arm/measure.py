@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from service.settings import ROOT
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.common.local_spec import read_spec
 from workers.host.forking import ForkServers
 from workers.local import LocalRun

@@ -8,8 +8,8 @@ import pytest
 
 from service.settings import ROOT
 from tests.arm.measure import STEPS
-from tests.kernel_cases import DIGESTS
-from tests.numerics.kernel_jobs import HASHES, pause_job
+from tests.numerics.recipes.kernel_jobs import HASHES, pause_job
+from tests.support.kernel_cases import DIGESTS
 from workers.common.wire.findings import END, parse_findings
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(7200)]
@@ -64,16 +64,18 @@ def test_every_thread_of_a_rank_flushes_subnormals(python, machine, tmp_path):
 
 
 def test_the_cpu_kernels_have_the_results_of_x86():
-    assert json.loads(subprocess.check_output([PYTHON, "-m", "tests.kernel_cases"], cwd=ROOT)) == DIGESTS
+    assert json.loads(subprocess.check_output([PYTHON, "-m", "tests.support.kernel_cases"], cwd=ROOT)) == DIGESTS
 
 
 def test_jobs_on_the_cpu_kernels_have_the_hashes_of_x86(tmp_path):
-    output = subprocess.check_output([PYTHON, "-m", "tests.numerics.kernel_jobs", tmp_path], cwd=ROOT, text=True)
+    output = subprocess.check_output(
+        [PYTHON, "-m", "tests.numerics.recipes.kernel_jobs", tmp_path], cwd=ROOT, text=True
+    )
     assert json.loads(output.splitlines()[-1]) == HASHES
 
 
 def test_a_job_on_the_cpu_kernels_moves_from_x86(tmp_path):
     pause_job("full", tmp_path / "full")
-    command = PYTHON, "-m", "tests.numerics.kernel_jobs", tmp_path, "full"
+    command = PYTHON, "-m", "tests.numerics.recipes.kernel_jobs", tmp_path, "full"
     output = subprocess.check_output(command, cwd=ROOT, text=True)
     assert json.loads(output.splitlines()[-1]) == {"full": HASHES["full"]}

@@ -16,13 +16,13 @@ import msgspec
 
 from tests.cann.build import LIBRARY, build
 from tests.cann.node import Node, create_node
-from tests.fork_servers import SERVERS
+from tests.support.fork_servers import SERVERS
 from workers.common.wire.devices import DEVICE_VARIABLE
 from workers.common.wire.forks import JOB_PYTHONPATH, Kind
 from workers.host.forking import fork
 
 ENTRY_VARIABLE = "FORKED_ENTRY"
-KIND = Kind("tests.cann.forks", "tests.numerics.preloaded")
+KIND = Kind("tests.cann.forks", "tests.support.ranks.preloaded")
 
 
 @cache

@@ -18,8 +18,8 @@ from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.cann.traces import record
 from tests.cann.worker import Worker, WorkerError
-from tests.messages import pattern
-from tests.numerics.test_dropout import murmur
+from tests.numerics.runtime.test_dropout import murmur
+from tests.support.messages import pattern
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.storage.checkpoints.index import TensorSpec, build_header
 from workers.compute.device.faults import HARDWARE_FAULT
@@ -61,7 +61,7 @@ def prepare_job(folder, **options):
 
 def train(**options):
     """Train a step, and trace the passes of the next."""
-    from tests.numerics.one_process import step
+    from tests.support.ranks.one_process import step
     from workers.compute.engine.executor import MicroBatch
     from workers.compute.internals.memory_pool import USED, read_pool
 
@@ -175,7 +175,7 @@ def test_metrics_receive_strided_bfloat16_outputs_from_the_device(rank):
 
 
 def measure_memory(**options):
-    from tests.numerics.one_process import step
+    from tests.support.ranks.one_process import step
     from workers.rank.preparation.block_costs import profile_blocks
 
     gc.collect()

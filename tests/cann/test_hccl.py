@@ -17,7 +17,7 @@ from tests.cann.node import create_node
 from tests.cann.tensors import round_to_bfloat16, widen
 from tests.cann.test_runtime import DOWNLOAD, DRIVER_ERROR, MIB, SQUARE, SYNC_TIMEOUT, UPLOAD, Runtime
 from tests.cann.traces import read_trace
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
 

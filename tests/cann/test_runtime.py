@@ -13,7 +13,7 @@ import pytest
 
 from tests.cann.node import create_node
 from tests.cann.traces import Event, Trace
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.common.errors import UnfitNode
 from workers.host.devices import wait_for_free_npu
 from workers.host.telemetry import parse_npu_smi, read_devices

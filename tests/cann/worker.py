@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection
 
 from tests.cann.forks import fork_on_node
 from tests.cann.node import Node
-from tests.fork_servers import SERVERS, STDERR, build_request
+from tests.support.fork_servers import SERVERS, STDERR, build_request
 from workers.common.collector import freeze_imports
 from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.common.wire.forks import Kind

@@ -11,7 +11,7 @@ from service.cluster.port import Cluster, LaunchRequest
 from service.control.state.observation import Dead, HostSeen, Reporting
 from service.control.state.workers import Provider, WorkerGroup, WorkerRequest
 from service.labels import GROUP_LABEL
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.common.spec.model import Resources
 from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work
 from workers.common.wire.reports import HostReport

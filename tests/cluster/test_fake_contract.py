@@ -8,8 +8,8 @@ import pytest
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from tests.cluster import contract
-from tests.fakes.autoscaler import FakeAutoscaler
-from tests.fakes.world import FakeCluster, World
+from tests.support.fakes.autoscaler import FakeAutoscaler
+from tests.support.fakes.world import FakeCluster, World
 from workers.common.storage.folder import FolderStorage
 
 

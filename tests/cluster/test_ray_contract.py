@@ -15,7 +15,7 @@ from service.control.state.observation import Reporting
 from service.control.state.workers import InstanceOrders
 from service.settings import ROOT
 from tests.cluster import contract
-from tests.service_fixture import TINY, host_of
+from tests.support.service_fixture import TINY, host_of
 from workers.common.jobfolder import bundle, packing
 from workers.common.storage.backends import open_storage
 from workers.host.process import kill_marked
@@ -74,7 +74,7 @@ class RayStage(contract.Stage):
         }
         provider = {
             "type": "external",
-            "module": "tests.local_provider.RayNodeProvider",
+            "module": "tests.support.local_provider.RayNodeProvider",
             "address": self.ray.address,
             "folder": str(self.folder),
             "disable_node_updaters": True,
@@ -104,7 +104,7 @@ class RayStage(contract.Stage):
         raylet.wait()
 
     def close(self) -> None:
-        from tests.local_provider import RayNodeProvider
+        from tests.support.local_provider import RayNodeProvider
 
         for name in list(RayNodeProvider.processes):
             RayNodeProvider.stop(name)

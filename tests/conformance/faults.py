@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from service.settings import ROOT
-from tests.fork_servers import SERVERS
+from tests.support.fork_servers import SERVERS
 from workers.common.local_spec import LocalFailed, ranks_of, read_spec
 from workers.common.storage.folder import FolderStorage
 from workers.conformance.recordings import list_recordings

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.common.messages.reason import Reason
 from workers.conformance.recordings import Unchecked
 from workers.conformance.reference import block_results

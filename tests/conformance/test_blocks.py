@@ -8,9 +8,9 @@ import pytest
 
 from service.settings import ROOT
 from tests.cann.node import create_node
-from tests.messages import pattern
 from tests.numerics.finetune import preferences
-from tests.numerics.runs import train
+from tests.support.messages import pattern
+from tests.support.ranks.runs import train
 from workers.common.local_spec import LocalFailed
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.reports import Verdict

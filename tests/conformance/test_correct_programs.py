@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
-from tests.numerics.runs import train
+from tests.support.ranks.runs import train
 from workers.common.local_spec import ranks_of, read_spec
 from workers.recipes import finetune
 

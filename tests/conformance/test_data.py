@@ -5,7 +5,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.conformance.reference_runs import make_request, run_references
-from tests.sampling import draw_seeds
+from tests.support.selection.sampling import draw_seeds
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kind_of, kinds_in, walk
 from workers.common.storage.folder import FolderStorage

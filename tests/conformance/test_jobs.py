@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from service.settings import ROOT
-from tests.eventually import eventually
-from tests.fork_servers import SERVERS
-from tests.messages import pattern
-from tests.numerics.runs import SPREAD, train
+from tests.support.eventually import eventually
+from tests.support.fork_servers import SERVERS
+from tests.support.messages import pattern
+from tests.support.ranks.runs import SPREAD, train
 from workers.common.local_spec import LocalFailed, read_spec, validate, work_of
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.protocol import Layout

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.workers.test_mixture import MICRO_BATCHES, SIZE, Tokens, columns, mix
+from tests.unit.workers.data.test_mixture import MICRO_BATCHES, SIZE, Tokens, columns, mix
 from workers.common.messages.reason import kinds_in
 from workers.conformance.samples import Epochs
 from workers.program import Program

@@ -5,10 +5,10 @@ import shutil
 import pytest
 
 from tests.conformance.test_blocks import SMALL_BUDGET
-from tests.messages import pattern
 from tests.numerics.finetune.distillation import describe_distillation, write_teacher
 from tests.numerics.finetune.rollouts import describe_job
-from tests.numerics.runs import train
+from tests.support.messages import pattern
+from tests.support.ranks.runs import train
 from workers.common.local_spec import LocalFailed
 from workers.common.messages.reason import Reason, kinds_in
 from workers.recipes.finetune import FOLDER as RECIPE

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.elastic.runs import run_with_crash, train_elastic
-from tests.fork_servers import SERVERS
-from tests.messages import has_code, pattern
+from tests.support.fork_servers import SERVERS
+from tests.support.messages import has_code, pattern
 from workers.common.messages.reason import kinds_in
 from workers.local import LocalFailed, run_local
 

@@ -9,9 +9,9 @@ from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
 from service.labels import GROUP_LABEL
 from service.store.job_state.requests import RequestStore
 from service.store.resources.autoscaling import AutoscalingStore
-from tests.builders import spec
 from tests.control_plane.run import Run
-from tests.fakes.autoscaler import BOOT_TICKS, FakeAutoscaler
+from tests.support.builders import spec
+from tests.support.fakes.autoscaler import BOOT_TICKS, FakeAutoscaler
 
 JOIN_TIMEOUT = 1800.0
 TURN_SECONDS = 11.0

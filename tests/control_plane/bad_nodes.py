@@ -6,8 +6,8 @@ from service.control.state.observation import Node
 from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
 from service.store.resources.cordons import CordonStore
-from tests.builders import spec
 from tests.control_plane.run import Run
+from tests.support.builders import spec
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.devices import DeviceStatus
 

@@ -9,10 +9,10 @@ from service.control.state.observation import Node
 from service.store.job_state.jobs import JobStore
 from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.bad_nodes import NO_RETRIES, list_exclusions
 from tests.control_plane.run import Run
-from tests.fakes.world import FakeHost
+from tests.support.builders import spec
+from tests.support.fakes.world import FakeHost
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.reports import Exit, Failure

@@ -1,7 +1,7 @@
 """A kind of schedule in which the database fails in each of several ways, twice, while jobs train and rescale.
 
-The simulation runs on SQLite. tests/unit/service/test_postgres_failures.py shows that PostgreSQL's failures reach the
-controller as the same errors.
+The simulation runs on SQLite. tests/unit/service/store/test_postgres_failures.py shows that PostgreSQL's failures reach
+the controller as the same errors.
 """
 
 import math
@@ -20,9 +20,9 @@ from service.errors import LeaseLost, StoreUnavailable
 from service.store import tables as t
 from service.store.engine import reading
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.run import Controller, Crash, Run
-from tests.databases import FILES
+from tests.support.builders import spec
+from tests.support.databases import FILES
 from workers.common.spec.model import FAILURES
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.reports import Failure, Record

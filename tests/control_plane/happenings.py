@@ -8,8 +8,8 @@ from typing import Any
 from service.errors import Conflict, NotFound
 from service.store.job_state.profiles import ProfileStore
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.run import Run
+from tests.support.builders import spec
 from workers.common.spec.model import Layout
 
 

@@ -20,9 +20,9 @@ from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import new_term
 from service.store.tables.cleanup import housekeeping
-from tests.builders import spec
-from tests.databases import Databases
-from tests.fakes.world import FakeCluster, World
+from tests.support.builders import spec
+from tests.support.databases import Databases
+from tests.support.fakes.world import FakeCluster, World
 from workers.common.errors import RestoreError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason

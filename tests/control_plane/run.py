@@ -30,9 +30,9 @@ from service.store.engine import reading
 from service.store.job_state.requests import RequestStore
 from service.store.lease import new_term
 from service.store.telemetry.metrics import Series, find_points
-from tests.builders import NOW
-from tests.databases import connect
-from tests.fakes.world import FakeCluster, World
+from tests.support.builders import NOW
+from tests.support.databases import connect
+from tests.support.fakes.world import FakeCluster, World
 from workers.common.messages import reason
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 from workers.common.storage.folder import FolderStorage

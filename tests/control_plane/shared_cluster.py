@@ -17,10 +17,10 @@ from service.store.job_state.requests import RequestStore
 from service.store.resources.autoscaling import AutoscalingStore
 from service.store.resources.cordons import CordonStore
 from service.store.resources.teams import TeamStore
-from tests.builders import put_team, spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from tests.fakes.autoscaler import FakeAutoscaler
+from tests.support.builders import put_team, spec
+from tests.support.fakes.autoscaler import FakeAutoscaler
 
 MAX_TURNS = 80
 

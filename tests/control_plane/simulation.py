@@ -26,14 +26,14 @@ from service.errors import Conflict
 from service.store.job_state.requests import RequestStore
 from service.store.resources.cordons import CordonStore
 from service.store.resources.teams import TeamStore
-from tests.builders import put_team, spec
 from tests.control_plane.autoscaled import autoscaling
 from tests.control_plane.bad_nodes import bad_nodes
 from tests.control_plane.buggy_jobs import buggy_jobs, passing_alarms
 from tests.control_plane.database_failures import database_failures
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
-from tests.databases import put_files
+from tests.support.builders import put_team, spec
+from tests.support.databases import put_files
 from workers.common.release import RELEASE, UNREPORTED_RELEASE, parse_release
 from workers.common.spec.model import Layout
 from workers.common.wire.protocol import Plan

@@ -23,8 +23,8 @@ from service.install.storage_migration import migrate_storage
 from service.settings import Settings, load_settings
 from service.store import tables as t
 from service.store.recovery.backup import back_up
-from tests.builders import NOW
 from tests.control_plane.installation import Installation, build_weights
+from tests.support.builders import NOW
 from workers.common.storage.checkpoints.lineage import branch
 from workers.common.storage.checkpoints.verifying import find
 

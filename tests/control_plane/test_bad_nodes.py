@@ -10,7 +10,7 @@ from service.store.resources.cordons import CordonStore
 from tests.control_plane.bad_nodes import EVIDENCE, NO_RETRIES, bad_nodes, list_exclusions
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.control_plane.simulation import databases, run_schedule
-from tests.messages import has_code
+from tests.support.messages import has_code
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.release import UNREPORTED_RELEASE
 from workers.common.wire.devices import KERNEL_TARGET_VARIABLE, DeviceStatus

@@ -11,10 +11,10 @@ from service.control.state.observation import HostSeen
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from tests.fakes.world import World
+from tests.support.builders import spec
+from tests.support.fakes.world import World
 
 PLACES = 3
 

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from service.control.effects import work_of
 from service.control.state.job import Event
 from service.store import tables as t
-from tests.builders import DIGEST
 from tests.control_plane import test_lost_checkpoints
 from tests.control_plane.test_lost_checkpoints import await_phase, read_job
+from tests.support.builders import DIGEST
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobSpec
 

@@ -7,8 +7,8 @@ from service.store.job_state.drills import DrillStore
 from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
 from service.store.resources.cordons import CordonStore
-from tests.builders import spec
 from tests.control_plane.simulation import databases, run_schedule
+from tests.support.builders import spec
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Layout

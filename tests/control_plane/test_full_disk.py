@@ -13,10 +13,10 @@ from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
 from service.store.job_state.sweeps import NewRun, SweepStore
 from service.store.reserve import fill_reserve
-from tests.builders import spec
 from tests.control_plane.run import Run
-from tests.databases import put_files
-from tests.disks import fill, full, needs_mounts, read_only, small_disk
+from tests.support.builders import spec
+from tests.support.databases import put_files
+from tests.support.disks import fill, full, needs_mounts, read_only, small_disk
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.reports import Failure, Record

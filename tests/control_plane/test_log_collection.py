@@ -9,10 +9,10 @@ from service.control.lifecycle.retention import Rule
 from service.store.job_state.requests import RequestStore
 from service.store.job_state.retention import RetentionStore
 from service.store.telemetry import bulk
-from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
 from tests.control_plane.test_unresponsive_node import SLOW, go_on
+from tests.support.builders import spec
 from workers.common.wire.reports import Record
 from workers.host import outbox
 

@@ -10,10 +10,10 @@ import pytest
 from api.finetune.pretrain_request import RETRY_BUDGETS
 from service.control.state.observation import Node
 from service.store.job_state.requests import RequestStore
-from tests.builders import DIGEST
 from tests.control_plane.buggy_jobs import crash, fail_audit, list_ranks
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.builders import DIGEST
+from tests.support.messages import has_code
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
 from workers.common.storage.checkpoints.lineage import publish
@@ -162,7 +162,7 @@ def test_a_crash_loop_ends_a_job_that_was_healthy_before():
 
 
 def test_a_script_that_fails_after_each_pass_of_its_loop_ends(monkeypatch):
-    monkeypatch.setattr("tests.fakes.world.World._end", lambda *_: None)  # the script has no last step
+    monkeypatch.setattr("tests.support.fakes.world.World._end", lambda *_: None)  # the script has no last step
     script = JobSpec.model_validate({"name": "job", "bundle": DIGEST, "script": "train.py"})
     with create_cluster() as cluster:
         cluster.jobs.append("job")

@@ -19,13 +19,13 @@ from service.settings import Settings
 from service.store import tables as t
 from service.store.ownership import MARKER
 from service.store.recovery.references import ReferenceStore
-from tests.builders import DIGEST, NOW
 from tests.control_plane.installation import Installation, build_weights
 from tests.control_plane.storage_machine import Machine
-from tests.fakes.world import FakeHost
-from tests.s3_server import run_moto
-from tests.sampling import draw_seeds
-from tests.unit.workers.test_streaming import flip_last_bit
+from tests.support.builders import DIGEST, NOW
+from tests.support.fakes.world import FakeHost
+from tests.support.selection.sampling import draw_seeds
+from tests.support.servers.s3_server import run_moto
+from tests.unit.workers.common.storage.test_streaming import flip_last_bit
 from workers.common.spec.model import JobSpec
 from workers.common.storage.artifacts.workspace import StoredWorkspace, WorkspaceEntry
 from workers.common.storage.artifacts.workspace_versions import VersionWriter

@@ -7,11 +7,11 @@ import pytest
 from service.cluster.names import HostName
 from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.database_failures import losing_commits, replace_leader
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
 from tests.control_plane.test_restored_jobs import advance_until, pause_after_training
+from tests.support.builders import spec
 
 pytestmark = pytest.mark.slow
 

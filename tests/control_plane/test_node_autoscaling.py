@@ -15,7 +15,7 @@ from service.store.resources.autoscaling import AutoscalingStore
 from service.store.resources.cordons import CordonStore
 from service.store.resources.teams import TeamStore
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.messages import has_code
 
 pytestmark = pytest.mark.slow
 NO_RETRIES = dict.fromkeys(("USER", "RANK_CRASH", "HANG", "STARTUP", "NODE_LOST", "PREEMPTED"), 0)

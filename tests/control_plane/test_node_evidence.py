@@ -23,7 +23,7 @@ from tests.control_plane.buggy_jobs import (
 )
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.control_plane.simulation import databases, run_schedule
-from tests.messages import has_code
+from tests.support.messages import has_code
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from service.control.state.observation import Node
 from service.control.state.workers import WorkerGroup
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.messages import has_code
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import pytest
 from service.control.state.workers import WorkerGroup
 from service.store.job_state.requests import RequestStore
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.messages import has_code
 from workers.common.spec.model import Layout
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from service.labels import GROUP_LABEL
 from service.store.job_state.requests import RequestStore
 from service.store.resources.cordons import CordonStore
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.messages import has_code
 from workers.common.release import RELEASE
 from workers.common.release import UNREPORTED_RELEASE as OLD
 from workers.common.spec.model import Layout

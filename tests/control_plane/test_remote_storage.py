@@ -11,13 +11,13 @@ import pytest
 from service.controller import stores
 from service.controller.storage_tasks import InlineExecutor, StoragePending, StorageTasks
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane import run as run_module
 from tests.control_plane import simulation
 from tests.control_plane.run import Run
-from tests.databases import put_files
-from tests.eventually import eventually
-from tests.s3_server import FaultProxy, run_moto
+from tests.support.builders import spec
+from tests.support.databases import put_files
+from tests.support.eventually import eventually
+from tests.support.servers.s3_server import FaultProxy, run_moto
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_storage
 from workers.common.storage.checkpoints.deferred import defer_copies

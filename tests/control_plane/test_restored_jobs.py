@@ -11,9 +11,9 @@ from service.store import tables as t
 from service.store.engine import reading
 from service.store.job_state.requests import RequestStore
 from service.store.recovery.backup import back_up
-from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
+from tests.support.builders import spec
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 
 

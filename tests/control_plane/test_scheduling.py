@@ -17,9 +17,9 @@ from service.store.job_state.queue import QueueStore
 from service.store.job_state.requests import RequestStore
 from service.store.resources.cordons import CordonStore
 from service.store.resources.usage import UsageStore
-from tests.builders import spec
 from tests.control_plane.shared_cluster import shared_cluster
-from tests.messages import has_code
+from tests.support.builders import spec
+from tests.support.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.storage.checkpoints.lineage import read_lineage
 from workers.numerics.numeric_class import CPU_KERNELS, generalize_cpu

@@ -5,7 +5,7 @@ import pytest
 from tests.control_plane.autoscaled import autoscaling
 from tests.control_plane.database_failures import database_failures
 from tests.control_plane.simulation import anything, choosing, databases, run_schedule, run_seed
-from tests.sampling import draw_seeds
+from tests.support.selection.sampling import draw_seeds
 
 
 @pytest.mark.slow

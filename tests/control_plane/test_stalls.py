@@ -9,10 +9,10 @@ import pytest
 from service.control.state.observation import Starting
 from service.store.job_state.queries import Queries
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
 from tests.control_plane.test_restored_jobs import advance_until, stop
+from tests.support.builders import spec
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DeviceStatus
 from workers.common.wire.reports import Stuck

@@ -32,10 +32,10 @@ from service.store.job_state.webhooks import Webhook, WebhookStore
 from service.store.tables import checkpoints
 from service.store.tables.sweeps import sweeps
 from service.store.tables.webhooks import deliveries
-from tests.builders import spec
 from tests.control_plane import run as simulated
 from tests.control_plane.simulation import databases, run_schedule
-from tests.messages import has_code
+from tests.support.builders import spec
+from tests.support.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
 
 SCHEDULE = HalvingSchedule(rungs=3, factor=2, mode="min", parallel=3)

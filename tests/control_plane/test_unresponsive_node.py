@@ -10,9 +10,9 @@ from service.cluster.names import HostName
 from service.store import tables as t
 from service.store.engine import reading
 from service.store.job_state.requests import RequestStore
-from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
+from tests.support.builders import spec
 from workers.common.messages.reason import Reason
 
 SLOW = {"ranks": {"initial": 1, "max": 1}, "steps": 1_000_000, "limits": {"lost_node": 30}}

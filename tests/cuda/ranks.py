@@ -10,7 +10,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, ops
 
-from tests.numerics.one_process import evaluated, step
+from tests.support.ranks.one_process import evaluated, step
 from workers.common.errors import UnfitNode
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.wire.activity import ActivityPage

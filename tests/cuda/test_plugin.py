@@ -13,11 +13,11 @@ import safetensors
 from tests.cann.worker import Worker, WorkerError
 from tests.cuda import ranks
 from tests.cuda.toolkit import build_toolkit
-from tests.messages import pattern
 from tests.numerics.finetune import preferences
-from tests.numerics.runs import DIGITS
-from tests.numerics.test_export import slow
-from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
+from tests.numerics.recipes.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
+from tests.numerics.training.test_export import slow
+from tests.support.messages import pattern
+from tests.support.ranks.runs import DIGITS
 from workers.numerics.upcasting import upcast
 
 pytestmark = pytest.mark.mindspore

@@ -13,7 +13,7 @@ import psutil
 
 from service.settings import ROOT
 from tests.deploy.image import compose, interpolate
-from tests.network import space_of
+from tests.support.network import space_of
 from workers.host.packages.pip_config import read_settings
 
 BASE = "localhost/base"
@@ -118,7 +118,7 @@ class Buildah:
 
 
 class Project:
-    """The containers of docker-compose.yml, run from the built image in the namespaces of `tests.network.switched`."""
+    """The containers of docker-compose.yml, run from the built image in the namespaces of `network.switched`."""
 
     def __init__(self, buildah: Buildah, folder: Path, database: Path, variables: Mapping[str, str]) -> None:
         self.buildah = buildah

@@ -21,7 +21,7 @@ import yaml
 
 from service.settings import ROOT
 from tests.isolation.installation import find_public_python, publish
-from tests.network import space_of
+from tests.support.network import space_of
 
 SHARED = ("storage", "user.token", "operator.token", "reader.token", "ray.token")
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from service.settings import LOOPBACK, ROOT
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 TOOLS = ROOT / ".tools" / "bin"
 CHART = ROOT / "deploy" / "helm" / "muster"

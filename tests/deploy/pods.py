@@ -24,7 +24,7 @@ from service.settings import LOOPBACK, ROOT
 from tests.deploy.image import Image
 from tests.deploy.kuberay import HEAD_GROUP, HEAD_SERVICE, build_pod, build_ray_pod, list_groups
 from tests.deploy.kubernetes import PORT, RELEASE, Kubernetes
-from tests.network import space_of
+from tests.support.network import space_of
 
 
 def install_commands(image: Image) -> None:

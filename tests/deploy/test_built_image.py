@@ -23,11 +23,11 @@ from api.client import Client
 from service.settings import read_token
 from tests.deploy.buildah import BASE, IMAGE, Buildah, Project
 from tests.deploy.image import compose
-from tests.e2e.jobs import undisturbed
-from tests.eventually import eventually
-from tests.network import needs_root, switched
-from tests.postgres import running
-from tests.service_fixture import DIGITS
+from tests.support.e2e.jobs import undisturbed
+from tests.support.eventually import eventually
+from tests.support.network import needs_root, switched
+from tests.support.servers.postgres import running
+from tests.support.service_fixture import DIGITS
 
 pytestmark = [pytest.mark.endurance, pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, needs_root]
 SERVICES = [name for name, spec in compose().items() if spec["image"] == "muster" and name != "configure"]

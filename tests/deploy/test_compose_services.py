@@ -16,12 +16,12 @@ from service.settings import load_settings, read_token
 from service.store.engine import open_engine
 from service.store.job_state.queries import Queries
 from tests.deploy.image import Containers, Image
-from tests.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, undisturbed, wait_step
-from tests.eventually import eventually
 from tests.isolation.installation import public_folder
-from tests.network import needs_root, switched
-from tests.postgres import Postgres, replicated
-from tests.service_fixture import TINY, Muster, has_ended
+from tests.support.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, undisturbed, wait_step
+from tests.support.eventually import eventually
+from tests.support.network import needs_root, switched
+from tests.support.servers.postgres import Postgres, replicated
+from tests.support.service_fixture import TINY, Muster, has_ended
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, pytest.mark.slow, needs_root]
 MACHINES = ("head", "controller", "api", "node-1", "node-2", "standby", "api-2")

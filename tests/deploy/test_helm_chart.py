@@ -10,7 +10,7 @@ from service.autoscaling.config import load_provider_config
 from service.install.isolation import CAPABILITIES
 from tests.deploy.kuberay import HEAD_GROUP, build_pod, build_ray_pod, list_groups
 from tests.deploy.kubernetes import CHART, RELEASE, extract_released_chart, find_tool, run_kubernetes
-from tests.network import ip, needs_root, space_of
+from tests.support.network import ip, needs_root, space_of
 from workers.isolation.sandbox import USER_DATABASE_VARIABLE
 
 pytestmark = pytest.mark.endurance

@@ -14,11 +14,11 @@ from tests.deploy.image import Image
 from tests.deploy.kuberay import HEAD_GROUP, HEAD_SERVICE
 from tests.deploy.kubernetes import NAMESPACE, RELEASE, extract_released_chart, run_kubernetes
 from tests.deploy.pods import Cluster, forward_port, install_commands
-from tests.e2e.jobs import held, undisturbed
-from tests.eventually import eventually
-from tests.network import BLOCK, NAMES, needs_root, space_of, switched
-from tests.s3_server import ACCESS_KEY, SECRET_KEY, run_seaweedfs
-from tests.service_fixture import TINY, Muster
+from tests.support.e2e.jobs import held, undisturbed
+from tests.support.eventually import eventually
+from tests.support.network import BLOCK, NAMES, needs_root, space_of, switched
+from tests.support.servers.s3_server import ACCESS_KEY, SECRET_KEY, run_seaweedfs
+from tests.support.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.endurance, pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, needs_root]
 MACHINES = (HEAD_SERVICE, "api", "node-1", "node-2", "node-3")

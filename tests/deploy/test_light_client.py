@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 
 from service.settings import ROOT
 from tests.deploy.wheels import check_sdk_contract, serve_bench
-from tests.light_client import Laptop
+from tests.support.light_client import Laptop
 from workers.common.jobfolder import packing
 from workers.recipes import finetune
 

@@ -10,7 +10,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.deploy.wheels import check_sdk_contract
-from tests.tiny_chat_model import write_chats, write_model
+from tests.support.datasets.tiny_chat_model import write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 SHORT = ("--set", "steps=3")

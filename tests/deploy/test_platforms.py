@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
-from tests.acceptance import run_doctor
-from tests.e2e.test_light_client import find_python
+from tests.e2e.operations.test_light_client import find_python
+from tests.support.acceptance import run_doctor
 
 pytestmark = pytest.mark.endurance
 UV = Path(sys.executable).with_name("uv")

@@ -8,10 +8,10 @@ import uvicorn
 
 from service.install.home import free_port
 from service.settings import ROOT
-from tests.eventually import eventually
-from tests.light_client import Laptop
-from tests.unit.api.bench import Bench
-from tests.unit.api.two_jobs import add_two_jobs
+from tests.support.api.bench import Bench
+from tests.support.api.two_jobs import add_two_jobs
+from tests.support.eventually import eventually
+from tests.support.light_client import Laptop
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def serve_bench(folder):
 
 def check_sdk_contract(venv, folder):
     """Run the suite in a virtual environment, beside user modules that are named like Muster's packages."""
-    shutil.copy(ROOT / "tests" / "sdk_contract.py", folder)
+    shutil.copy(ROOT / "tests/support/sdk_contract.py", folder)
     for name in ("api", "service", "workers"):
         (folder / f"{name}.py").touch()
     with serve_bench(folder / "home") as bench:

@@ -8,7 +8,7 @@ import pytest
 from api.client import Client
 from api.responses import TERMINAL_PHASES
 from service.install.home import free_port
-from tests.service_fixture import Muster, cli, leftovers, shared_memory
+from tests.support.service_fixture import Muster, cli, leftovers, shared_memory
 
 
 @pytest.fixture(scope="package")

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from service.settings import ROOT
-from tests.service_fixture import cli
+from tests.support.service_fixture import cli
 
 pytestmark = [pytest.mark.cluster, pytest.mark.mindspore, pytest.mark.ray]
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.mindspore, pytest.mark.ray]
 # Each poll of those loops costs a second of CPU time, so they sleep three times as long.
 SETUP = """set -e
 muster() {
-  [ "$1" != resume ] || PYTHONPATH="$CHECKOUT" "$PYTHON" -m tests.e2e.pacing "$MUSTER_HOME"
+  [ "$1" != resume ] || PYTHONPATH="$CHECKOUT" "$PYTHON" -m tests.support.e2e.pacing "$MUSTER_HOME"
   PYTHONPATH="$CHECKOUT" "$PYTHON" -P -m api.cli "$@"
 }
 python() { "$PYTHON" "$@"; }

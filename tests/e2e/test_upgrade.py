@@ -13,8 +13,6 @@ import pytest
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import lived, undisturbed
-from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
 from tests.migrations.live_scripts import ELASTIC_EPOCHS
 from tests.migrations.live_upgrade import LENGTH
@@ -27,9 +25,11 @@ from tests.migrations.releases import (
     RELEASE_0_5,
     extract_release,
 )
-from tests.network import needs_root
-from tests.postgres import Postgres
-from tests.service_fixture import TINY, Json, Muster, cli
+from tests.support.e2e.jobs import lived, undisturbed
+from tests.support.e2e.pacing import remove_pacing
+from tests.support.network import needs_root
+from tests.support.servers.postgres import Postgres
+from tests.support.service_fixture import TINY, Json, Muster, cli
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 

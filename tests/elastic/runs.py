@@ -12,8 +12,8 @@ import numpy as np
 from safetensors.numpy import load
 
 from benchmarks.peers import msrun
-from tests.eventually import eventually
-from tests.fork_servers import SERVERS
+from tests.support.eventually import eventually
+from tests.support.fork_servers import SERVERS
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
 from workers.data.files.outputs import list_output_files

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from tests.elastic.runs import read_files, read_final_weights, run_with_crash, train_elastic, train_plain
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore

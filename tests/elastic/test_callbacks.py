@@ -7,7 +7,7 @@ import mindspore as ms
 import pytest
 
 from tests.elastic.runs import PROJECT, describe_job, find_line, read_files, run_with_crash, train_elastic, train_plain
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.local import EXPORT_FOLDER, LocalFailed, train
 
 pytestmark = pytest.mark.mindspore

@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.data.feed import Feed

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tests.elastic.test_data import WHERE, Logging, divide
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, error_code, kind_of
 from workers.data.pipeline import Pipeline

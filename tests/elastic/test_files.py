@@ -13,8 +13,8 @@ import pytest
 from mindspore.train.summary_pb2 import Event
 
 from tests.elastic.runs import PROJECT, read_files
-from tests.eventually import eventually
-from tests.fork_servers import SERVERS
+from tests.support.eventually import eventually
+from tests.support.fork_servers import SERVERS
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.checkpoints import lineage
 from workers.common.storage.checkpoints.verifying import find

@@ -12,7 +12,7 @@ import pytest
 from tests.elastic.generated.checking import check_draw, judge_failure
 from tests.elastic.generated.drawing import MODEL_TRAINING, START, draw_script
 from tests.elastic.generated.outputs import TOLERANCE, list_differences, parse_files
-from tests.sampling import draw_seeds, session_seed
+from tests.support.selection.sampling import draw_seeds, session_seed
 from workers.common.messages.reason import Reason
 from workers.local import LocalFailed
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cann.node import create_node
 from tests.elastic.runs import read_files, run_with_crash, train_elastic
-from tests.messages import has_code
+from tests.support.messages import has_code
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
 

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 from tests.elastic.runs import read_files, train_elastic
-from tests.eventually import eventually
-from tests.fork_servers import SERVERS
-from tests.messages import has_code, pattern
+from tests.support.eventually import eventually
+from tests.support.fork_servers import SERVERS
+from tests.support.messages import has_code, pattern
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.checkpoints import lineage
 from workers.common.storage.checkpoints.verifying import find

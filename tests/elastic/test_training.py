@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from tests.elastic.runs import PROJECT, find_line, read_files, read_final_weights, train_elastic, train_plain
-from tests.messages import has_code, pattern
+from tests.support.messages import has_code, pattern
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore

@@ -14,7 +14,7 @@ import pytest
 from api.client import Client
 from service.install.isolation import CAPABILITIES
 from service.settings import ROOT, load_settings
-from tests.service_fixture import Muster
+from tests.support.service_fixture import Muster
 from workers.isolation.sandbox import find_sandbox
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching to a team's uid needs root")

@@ -9,11 +9,11 @@ import pytest
 
 from service.install.lifetime import pid_of
 from service.settings import ROOT, load_settings
-from tests.eventually import eventually
 from tests.isolation.installation import Installation, needs_root, public_folder
-from tests.s3_server import run_moto
-from tests.service_fixture import leftovers
-from tests.unit.tokens.corpora import write_pair
+from tests.support.eventually import eventually
+from tests.support.servers.s3_server import run_moto
+from tests.support.service_fixture import leftovers
+from tests.unit.workers.tokens.corpora import write_pair
 from workers.common.storage.backends import open_home_storage
 from workers.isolation.enter import find_landlock_version
 

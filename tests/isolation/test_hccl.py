@@ -8,7 +8,7 @@ import pytest
 from api.doctor.jobs import PROGRAM, WORKLOAD
 from tests.cann.node import create_node
 from tests.isolation.installation import Installation, create_environment, needs_root, public_folder
-from tests.messages import has_code
+from tests.support.messages import has_code
 from workers.common.storage.artifacts.hccl_records import write_record
 from workers.common.wire.hccl import HcclRecord
 from workers.host.hccl import add_libraries, read_node_status

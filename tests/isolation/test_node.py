@@ -21,12 +21,12 @@ from service.control.state.observation import Node
 from service.install.isolation import list_isolation_warnings
 from service.labels import ISOLATION_KEY
 from service.settings import ROOT, Settings
-from tests.builders import job
 from tests.cann.node import create_node
-from tests.eventually import eventually
-from tests.fakes.device_tools import install_tool, path_with
 from tests.isolation.installation import find_public_python, needs_root, public_folder, publish
-from tests.messages import has_code
+from tests.support.builders import job
+from tests.support.eventually import eventually
+from tests.support.fakes.device_tools import install_tool, path_with
+from tests.support.messages import has_code
 from workers.common.wire.protocol import decode, encode
 from workers.common.wire.reports import HostReport
 from workers.host import devices as host_devices

@@ -15,17 +15,17 @@ import pytest
 from api.client import MusterError
 from service.install.ray_tls import prepare_tls
 from service.settings import load_settings
-from tests.e2e.jobs import AT_MOST_TWO, ONE, held, lived, undisturbed, wait_ranks, wait_step
-from tests.eventually import eventually
 from tests.isolation.installation import Installation, needs_root, public_folder
 from tests.isolation.test_boundaries import NEIGHBOUR
-from tests.messages import has_code, pattern
-from tests.numerics.runs import SPREAD
-from tests.s3_server import BUCKET, FaultProxy, run_moto
-from tests.service_fixture import TINY
-from tests.tiny_chat_model import write_chats, write_model
-from tests.tiny_corpus import write_source
-from tests.unit.tokens.corpora import make_documents, write_output
+from tests.support.datasets.tiny_chat_model import write_chats, write_model
+from tests.support.datasets.tiny_corpus import write_source
+from tests.support.e2e.jobs import AT_MOST_TWO, ONE, held, lived, undisturbed, wait_ranks, wait_step
+from tests.support.eventually import eventually
+from tests.support.messages import has_code, pattern
+from tests.support.ranks.runs import SPREAD
+from tests.support.servers.s3_server import BUCKET, FaultProxy, run_moto
+from tests.support.service_fixture import TINY
+from tests.unit.workers.tokens.corpora import make_documents, write_output
 from workers.isolation.processes import list_processes
 from workers.isolation.sandbox import IDS, list_sandboxes
 

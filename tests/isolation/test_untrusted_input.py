@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.checkpoint_files import why_broken
+from tests.support.checkpoint_files import why_broken
 from workers.common.errors import CorruptFile, StorageRefused, WireError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason, error_code, identify

@@ -13,7 +13,7 @@ from tokenizers import Tokenizer
 
 from tests.numerics.finetune.preferences import list_pairs, write_model
 from tests.numerics.finetune.rollouts import PROMPTS, REWARDS
-from tests.service_fixture import Json
+from tests.support.service_fixture import Json
 
 NPU_JOB = "npu-experts"
 SHORT = {"epochs": None, "steps": 7, "shards": 2, "shard_batch": 2, "ranks": {"max": 1}, "eval_on_start": False}

@@ -30,14 +30,14 @@ from service.settings import ROOT, Settings, load_settings
 from service.store.archive import SETTINGS
 from service.store.ownership import MARKER
 from service.store.recovery.backup import back_up
-from tests.eventually import eventually
 from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.finetunes import describe_finetunes
 from tests.migrations.kept import LAUNCH_RECORD
 from tests.migrations.releases import build_environment, emulate_npu, run_service
-from tests.service_fixture import DIGITS, Json, Muster
-from tests.tiny_chat_model import write_model
-from tests.token_sources import write_source
+from tests.support.datasets.tiny_chat_model import write_model
+from tests.support.datasets.token_sources import write_source
+from tests.support.eventually import eventually
+from tests.support.service_fixture import DIGITS, Json, Muster
 from workers.common.local_spec import read_spec
 
 KEPT = Path(__file__).parent

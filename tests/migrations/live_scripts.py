@@ -12,16 +12,16 @@ from pathlib import Path
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import wait_ranks, wait_step
-from tests.e2e.test_tokenize import KEYS, GatedProxy, tokenize_undisturbed
-from tests.eventually import eventually
+from tests.e2e.recipes.test_tokenize import KEYS, GatedProxy, tokenize_undisturbed
 from tests.migrations.live_upgrade import install_in_place, list_events, list_pids, running, served
 from tests.migrations.releases import run_cli
-from tests.s3_server import BUCKET, run_moto
-from tests.service_fixture import Json, Muster
-from tests.unit.tokenizing.conftest import TEXTS, format_lines
-from tests.unit.tokenizing.fixtures import write_chat_tokenizer
-from tests.unit.tokenizing.local import read_tree
+from tests.support.e2e.jobs import wait_ranks, wait_step
+from tests.support.eventually import eventually
+from tests.support.servers.s3_server import BUCKET, run_moto
+from tests.support.service_fixture import Json, Muster
+from tests.unit.workers.tokens.tokenizing.conftest import TEXTS, format_lines
+from tests.unit.workers.tokens.tokenizing.fixtures import write_chat_tokenizer
+from tests.unit.workers.tokens.tokenizing.local import read_tree
 
 ENDLESS = ROOT / "tests" / "programs" / "scripts" / "endless"
 ELASTIC = ROOT / "tests" / "migrations" / "elastic"

@@ -18,10 +18,10 @@ from pathlib import Path
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, wait_ranks, wait_step
-from tests.eventually import eventually
 from tests.migrations.releases import build_environment, run_cli
-from tests.service_fixture import TINY, Json, Muster
+from tests.support.e2e.jobs import AT_MOST_TWO, held, release_on_one_rank, wait_ranks, wait_step
+from tests.support.eventually import eventually
+from tests.support.service_fixture import TINY, Json, Muster
 
 LENGTH = {"epochs": None, "steps": 400}
 CHECKPOINT_STEPS = 4

@@ -12,8 +12,8 @@ from unittest.mock import patch
 from api.client import Client
 from service.settings import ROOT
 from tests.cann.node import create_node
-from tests.repeats import INSTALLATIONS
-from tests.service_fixture import Json, Muster
+from tests.support.selection.repeats import INSTALLATIONS
+from tests.support.service_fixture import Json, Muster
 from workers.kernels.build import LIBRARY_FOLDER
 from workers.kernels.library import select_target
 

@@ -3,9 +3,9 @@
 import pytest
 
 from service.settings import ROOT
-from tests.messages import pattern
 from tests.migrations.releases import RELEASE_0_2, extract_release, run_cli
-from tests.numerics.runs import resume_training, train
+from tests.support.messages import pattern
+from tests.support.ranks.runs import resume_training, train
 from workers.common.local_spec import LocalFailed
 from workers.common.storage.checkpoints.lineage import seal
 from workers.common.storage.folder import FolderStorage

@@ -23,10 +23,10 @@ from service.settings import Settings
 from service.store import engine
 from service.store.archive import MAIN, METRICS
 from service.store.ownership import MARKER
-from tests.messages import has_code
 from tests.migrations.keep import KEPT, LAUNCHED
 from tests.migrations.kept import bring_launch_home
 from tests.migrations.releases import LATEST
+from tests.support.messages import has_code
 
 pytestmark = [pytest.mark.release]
 NEXT = "9999"

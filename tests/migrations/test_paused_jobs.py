@@ -21,8 +21,6 @@ from api.client import Client
 from api.rest.saved_state import serving_saved_state
 from service.presence import SAVED_DATABASES
 from service.settings import ROOT, load_settings
-from tests.e2e.jobs import lived
-from tests.e2e.pacing import remove_pacing
 from tests.isolation.installation import create_environment, needs_root, public_folder
 from tests.migrations.finetunes import NPU_JOB
 from tests.migrations.keep import KEPT, TEAM, start_launch
@@ -42,7 +40,9 @@ from tests.migrations.releases import (
     run_service,
     select_pinned,
 )
-from tests.service_fixture import Json, Muster
+from tests.support.e2e.jobs import lived
+from tests.support.e2e.pacing import remove_pacing
+from tests.support.service_fixture import Json, Muster
 from workers.common.storage.checkpoints.index import read_specs
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 from workers.common.storage.checkpoints.loading import load_newest

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
-from tests.fork_servers import SERVERS
 from tests.migrations import local_trainer
 from tests.migrations.keep import COMBINED, KEPT, NEW_MODEL, RECIPE, ROLLBACK, write_sources
 from tests.migrations.recorded import find_recorded, record
 from tests.migrations.releases import LATEST, RELEASE_0_5, build_environment, extract_release, run_cli, select_pinned
-from tests.tiny_chat_model import write_model
+from tests.support.datasets.tiny_chat_model import write_model
+from tests.support.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]

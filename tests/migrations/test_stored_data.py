@@ -9,12 +9,12 @@ import pytest
 
 from api.responses import Part
 from service.store.engine import migrate, open_engine
-from tests.checkpoint_files import why_broken
-from tests.databases import FILES
-from tests.documented import find_undocumented
 from tests.migrations.kept import PAUSED, RELEASES, bring
-from tests.moved_rows import check_same_rows, move
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
+from tests.support.checkpoint_files import why_broken
+from tests.support.databases import FILES
+from tests.support.documented import find_undocumented
+from tests.support.moved_rows import check_same_rows, move
 from workers.common.storage.checkpoints.lineage import Broken, Checkpoint, read_lineage
 
 pytestmark = [pytest.mark.release]

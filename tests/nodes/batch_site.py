@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from service.settings import ROOT
-from tests.eventually import eventually
-from tests.machines import ONE_KERNEL_EACH
-from tests.network import space_of
 from tests.nodes.isolated import IsolatedMachines
-from tests.service_fixture import TINY
+from tests.support.eventually import eventually
+from tests.support.machines import ONE_KERNEL_EACH
+from tests.support.network import space_of
+from tests.support.service_fixture import TINY
 from workers.common.local_spec import read_spec
 
 USER = 61234

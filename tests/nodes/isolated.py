@@ -13,8 +13,8 @@ from pathlib import Path
 import psutil
 
 from service.settings import ROOT
-from tests.machines import ONE_KERNEL_EACH, Machines
-from tests.network import space_of
+from tests.support.machines import ONE_KERNEL_EACH, Machines
+from tests.support.network import space_of
 
 TMP = Path("/tmp")
 WRITABLE_MAPPING = re.compile(r"^(\w+)-(\w+) rw-p .*?^Rss: +(\d+) kB", re.MULTILINE | re.DOTALL)

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import msgspec
 
-from tests.unit.workers.test_collectives import LAYOUT, MICRO_BATCHES, sums_of
+from tests.unit.workers.collectives.test_collectives import LAYOUT, MICRO_BATCHES, sums_of
 from workers.collectives.links import listen
 from workers.collectives.memory import SharedMemory
 from workers.collectives.rendezvous import form_group

@@ -12,12 +12,12 @@ import psutil
 import pytest
 
 from service.settings import load_settings, read_token
-from tests.e2e.jobs import undisturbed
-from tests.eventually import eventually
-from tests.messages import pattern
-from tests.network import needs_root, switched
 from tests.nodes.batch_site import LENGTH, USER, Site
-from tests.service_fixture import TINY, has_ended
+from tests.support.e2e.jobs import undisturbed
+from tests.support.eventually import eventually
+from tests.support.messages import pattern
+from tests.support.network import needs_root, switched
+from tests.support.service_fixture import TINY, has_ended
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
 from workers.common.storage.folder import FolderStorage
 

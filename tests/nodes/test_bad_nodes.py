@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.service import Service, run_cli, running
 from service.settings import ROOT, load_settings
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.local import run_local
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]

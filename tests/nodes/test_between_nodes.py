@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from service.settings import ROOT
-from tests.eventually import eventually
-from tests.network import ip, needs_root, slow_down
-from tests.unit.workers.test_collectives import MICRO_BATCHES, reduce_with
+from tests.support.eventually import eventually
+from tests.support.network import ip, needs_root, slow_down
+from tests.unit.workers.collectives.test_collectives import MICRO_BATCHES, reduce_with
 from workers.common.wire.costs import Link
 from workers.common.wire.protocol import Member, Plan, Restore
 from workers.numerics.sampling import split_evenly

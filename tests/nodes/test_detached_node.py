@@ -7,8 +7,8 @@ import pytest
 from api.client import Client
 from service.install.commands import SERVICE
 from service.settings import load_settings, service_mark
-from tests.e2e.jobs import ONE
-from tests.service_fixture import Muster, cli, listening
+from tests.support.e2e.jobs import ONE
+from tests.support.service_fixture import Muster, cli, listening
 from workers.host.process import marked
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.endurance]

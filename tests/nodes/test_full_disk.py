@@ -8,10 +8,10 @@ import pytest
 from api.client import Client, MusterError
 from service.install.lifetime import pid_of
 from service.settings import load_settings
-from tests.disks import fill, full, needs_mounts, read_only, small_disk
-from tests.e2e.jobs import ONE, held, undisturbed, wait_step
-from tests.eventually import eventually
-from tests.service_fixture import TINY, Muster, cli
+from tests.support.disks import fill, full, needs_mounts, read_only, small_disk
+from tests.support.e2e.jobs import ONE, held, undisturbed, wait_step
+from tests.support.eventually import eventually
+from tests.support.service_fixture import TINY, Muster, cli
 from workers.common.messages.reason import walk
 from workers.common.wire.activity import Activity, read_page
 from workers.host.process import folder_of

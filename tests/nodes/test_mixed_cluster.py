@@ -8,10 +8,10 @@ import psutil
 import pytest
 
 from api.cli.render import job_text
-from tests.e2e.jobs import lived, undisturbed, wait_gone, wait_ranks, wait_step
-from tests.machines import HEAD, Machines
-from tests.network import needs_root, switched
-from tests.numerics.test_relaxed import MIXED, OLD_CPU, find_differences
+from tests.numerics.training.test_relaxed import MIXED, OLD_CPU, find_differences
+from tests.support.e2e.jobs import lived, undisturbed, wait_gone, wait_ranks, wait_step
+from tests.support.machines import HEAD, Machines
+from tests.support.network import needs_root, switched
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 

@@ -11,14 +11,14 @@ import pytest
 from api.client import Client
 from service.install.secret_files import KEY, RAY_TOKEN, REQUIRED, ROLE_TOKENS
 from service.settings import service_mark
-from tests import postgres
-from tests.e2e.jobs import lived, undisturbed, wait_ranks, wait_step
-from tests.eventually import eventually
-from tests.machines import HEAD
-from tests.network import BLOCK, needs_root, switched
 from tests.nodes.isolated import IsolatedMachines
-from tests.s3_server import run_moto, run_seaweedfs
-from tests.service_fixture import TINY, Muster
+from tests.support.e2e.jobs import lived, undisturbed, wait_ranks, wait_step
+from tests.support.eventually import eventually
+from tests.support.machines import HEAD
+from tests.support.network import BLOCK, needs_root, switched
+from tests.support.servers import postgres
+from tests.support.servers.s3_server import run_moto, run_seaweedfs
+from tests.support.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}

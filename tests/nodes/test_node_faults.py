@@ -19,13 +19,13 @@ import pytest
 
 from api.client import of_script
 from service.settings import ROOT, load_settings
-from tests.e2e.jobs import ONE, held, lived, release_on_one_rank, undisturbed, wait_gone, wait_ranks, wait_step
-from tests.eventually import eventually
-from tests.machines import HEAD, Machines, machines
-from tests.messages import has_code, pattern
-from tests.network import ip, needs_root, slow_down, space_of
-from tests.numerics.runs import SPREAD
-from tests.service_fixture import TINY, Json, Muster
+from tests.support.e2e.jobs import ONE, held, lived, release_on_one_rank, undisturbed, wait_gone, wait_ranks, wait_step
+from tests.support.eventually import eventually
+from tests.support.machines import HEAD, Machines, machines
+from tests.support.messages import has_code, pattern
+from tests.support.network import ip, needs_root, slow_down, space_of
+from tests.support.ranks.runs import SPREAD
+from tests.support.service_fixture import TINY, Json, Muster
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, survey_key
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.activity import read_page

@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from service.settings import ROOT
-from tests.eventually import eventually
-from tests.network import needs_root, space_of, switched
+from tests.support.eventually import eventually
+from tests.support.network import needs_root, space_of, switched
 
 pytestmark = [pytest.mark.slow, needs_root]
 CUTS = """

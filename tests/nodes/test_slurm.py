@@ -14,12 +14,12 @@ from functools import partial
 import pytest
 
 from service.settings import ROOT
-from tests.e2e.jobs import undisturbed
-from tests.eventually import eventually
-from tests.messages import has_code
-from tests.network import NAMES, needs_root, space_of, switched
 from tests.nodes.batch_site import SHARED, USER, Site
-from tests.service_fixture import TINY
+from tests.support.e2e.jobs import undisturbed
+from tests.support.eventually import eventually
+from tests.support.messages import has_code
+from tests.support.network import NAMES, needs_root, space_of, switched
+from tests.support.service_fixture import TINY
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster, pytest.mark.endurance, needs_root]
 SLURM = ROOT / ".tools/slurm"

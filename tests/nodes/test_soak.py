@@ -13,11 +13,11 @@ import pytest
 
 from api.responses import TERMINAL_PHASES
 from service.control.health.drill import FAULTS
-from tests.e2e.jobs import undisturbed, wait_step
-from tests.machines import HEAD, Machines, machines
-from tests.network import needs_root
-from tests.numerics.runs import SPREAD
-from tests.service_fixture import is_below, rank_trees, shared_memory
+from tests.support.e2e.jobs import undisturbed, wait_step
+from tests.support.machines import HEAD, Machines, machines
+from tests.support.network import needs_root
+from tests.support.ranks.runs import SPREAD
+from tests.support.service_fixture import is_below, rank_trees, shared_memory
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance, needs_root]
 LENGTH = {"epochs": None, "steps": 1200}

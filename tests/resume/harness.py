@@ -14,7 +14,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.common.storage.checkpoints.lineage import files_folder, seal
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.devices import DEVICE_VARIABLE

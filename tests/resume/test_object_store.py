@@ -6,7 +6,7 @@ import pytest
 
 from tests.resume.harness import SHAPES, Job, fork_servers
 from tests.resume.test_differential import result_of, steps_in
-from tests.s3_server import run_moto
+from tests.support.servers.s3_server import run_moto
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_VARIABLE, save_config
 from workers.data.files.outputs import list_output_files

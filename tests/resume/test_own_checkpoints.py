@@ -5,12 +5,12 @@ import shutil
 import pytest
 
 from service.control.state.continuation import ResumeDecision, Source, find_continuation
-from tests.builders import at
-from tests.eventually import eventually
 from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
 from tests.resume.test_object_store import S3Job
-from tests.s3_server import run_moto
-from tests.unit.service.test_scripts import script
+from tests.support.builders import at
+from tests.support.eventually import eventually
+from tests.support.servers.s3_server import run_moto
+from tests.unit.service.control.test_scripts import script
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.storage.checkpoints.lineage import Checkpoint, branch, read_lineage
 from workers.common.wire.protocol import Cadence, Plan

@@ -8,8 +8,8 @@ import socket
 import psutil
 import pytest
 
-from tests.eventually import eventually
 from tests.resume.harness import TIMEOUT_SECONDS, Job, fork_servers, list_crashes
+from tests.support.eventually import eventually
 from workers.common.messages.reason import kind_of
 from workers.common.wire.protocol import Member, Plan
 from workers.script.rank_environment import build_rank_variables

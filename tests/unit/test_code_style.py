@@ -1,8 +1,12 @@
-"""The style rules that Ruff lacks: one assignment per line, no bypass of the formatter, and relative late imports."""
+"""The style rules that Ruff lacks: one assignment per line, no bypass of the formatter, and relative late imports.
+
+A folder also has a limited number of modules.
+"""
 
 import ast
 import re
 import tomllib
+from collections import Counter
 from fnmatch import fnmatch
 
 import pytest
@@ -16,13 +20,15 @@ USER_CODE = (
     "tests/migrations/patterns",
     "tests/migrations/program",
     "tests/migrations/script",
-    "tests/numerics/flow_check.py",
-    "tests/numerics/python_blocks.py",
+    "tests/numerics/programs/flow_check.py",
+    "tests/numerics/programs/python_blocks.py",
 )
 """Programs that stand for users' code, whose idioms Muster must handle."""
 WITHOUT_USER_MODULES = "workers/inference/", "workers/tools/workload/"
 """Code that never shares a process with a user's job folder."""
 UNFORMATTED = re.compile(r"# fmt: (skip|off)")
+MAX_MODULES = 40
+"""Per folder. Migrations and the programs that stand for users' code are not counted."""
 
 
 def list_sources():
@@ -109,3 +115,10 @@ def test_functions_import_the_workers_package_relatively():
     found = {name: find_late_absolute_imports((ROOT / name).read_text("utf-8")) for name in checked}
     assert len(found) > 300
     assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+def test_no_folder_has_too_many_modules():
+    counts = Counter(name.rpartition("/")[0] for name in list_sources())
+    crowded = {folder: count for folder, count in counts.items() if count > MAX_MODULES}
+    assert len(counts) > 100
+    assert crowded == {}, f"a folder may have {MAX_MODULES} modules; move a group of related ones into a subpackage"

@@ -3,7 +3,7 @@
 from workers.common.messages.reason import Reason
 
 TESTED = ("2.7.0", "2.7.1", "2.7.2", "2.8.0", "2.9.0", "2.10.0")
-"""`tests/numerics/test_mindspore_versions.py` trains with each. The other tests run on the last."""
+"""`tests/numerics/runtime/test_mindspore_versions.py` trains with each. The other tests run on the last."""
 
 
 def describe_untested(version: str) -> tuple[Reason, ...]:

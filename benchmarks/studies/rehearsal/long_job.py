@@ -20,7 +20,7 @@ from benchmarks.studies.rehearsal.simulated_cluster import NODE_NPUS
 from benchmarks.studies.rehearsal.simulated_job import STEP, STEP_SECONDS, compute_loss
 from benchmarks.studies.rehearsal.simulated_service import Json, SimulatedService, simulating
 from service.cluster.names import HostName
-from tests.postgres import running
+from tests.support.servers.postgres import running
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage
 from workers.common.wire.features import encode_host_report
 

@@ -17,8 +17,8 @@ from benchmarks.studies.output import print_row
 from service.backend import Backend
 from service.housekeeping.tasks import archive_fingerprints
 from service.store.engine import Engines
-from tests.e2e.served import chromium, enter, served
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
+from tests.support.e2e.served import chromium, enter, served
 
 VISITS = 3
 WAIT_FOR_PAGE = """() => new Promise((resolve, reject) => {

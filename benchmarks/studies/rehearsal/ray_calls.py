@@ -32,7 +32,7 @@ from service.control.state.observation import Reporting
 from service.controller.records import RECORDS_INTERVAL
 from service.install.commands import service_environment
 from service.settings import load_settings
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.protocol import Plan, encode
 from workers.common.wire.reports import Batch

@@ -20,7 +20,7 @@ from service.cluster.observations import Observations
 from service.cluster.port import LaunchRequest
 from service.cluster.ray_cluster import choose_report_wait
 from service.control.state.observation import Dead, HostSeen, Node, Reporting
-from tests.fakes.world import FakeCluster, FakeHost, World
+from tests.support.fakes.world import FakeCluster, FakeHost, World
 from workers.common.storage.checkpoints.lineage import put_result, retire
 from workers.common.storage.interface import Storage
 from workers.common.wire.devices import DeviceStatus

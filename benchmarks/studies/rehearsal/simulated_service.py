@@ -19,7 +19,7 @@ from service.controller.reconciler import Reconciler
 from service.controller.storage_tasks import InlineExecutor
 from service.store import tables as t
 from service.store.engine import reading, writing
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
 from workers.common.jobfolder import packing
 from workers.common.wire.protocol import Plan
 from workers.recipes.finetune import FOLDER

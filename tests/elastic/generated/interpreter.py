@@ -17,7 +17,7 @@ import types
 from dataclasses import replace
 from pathlib import Path
 
-from tests.fork_servers import SERVERS, STDERR, build_request
+from tests.support.fork_servers import SERVERS, STDERR, build_request
 from workers.common.wire.forks import Kind
 from workers.host.environment import environment
 from workers.host.forking import fork

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from tests.elastic.generated.outputs import PRINTED, Outputs, parse_files, parse_printed, read_folder
 from tests.elastic.generated.plain import ABSOLUTE, prepare_folder
 from tests.elastic.runs import describe_job, read_files, read_final_weights
-from tests.fork_servers import SERVERS
+from tests.support.fork_servers import SERVERS
 from workers.common.wire.activity import read_page
 from workers.common.wire.reports import Result
 from workers.host.process import kill_marked

@@ -1,7 +1,7 @@
 """Generates pretraining.json: run `.venv-torch/bin/python -m tests.numerics.finetune.generate_pretraining`.
 
 It holds transformers' losses on consecutive sequences of the tokens, and a summary of its initial weights. The
-load-balancing loss is megatron-core's, which `call_megatron` in tests/megatron_files.py installs.
+load-balancing loss is megatron-core's, which `call_megatron` in tests/support/datasets/megatron_files.py installs.
 """
 
 import json

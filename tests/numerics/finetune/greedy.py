@@ -11,7 +11,7 @@ import psutil
 from mindspore import Tensor, ops
 from threadpoolctl import threadpool_info
 
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from workers.inference import model
 from workers.inference.decoding import generate_tokens
 from workers.inference.folder import ModelFiles

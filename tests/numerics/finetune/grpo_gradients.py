@@ -19,7 +19,7 @@ from benchmarks.peers.torch_run import call_torch
 from service.settings import ROOT
 from tests.numerics.finetune.preferences import ALPHABET, FOLDER
 from tests.numerics.finetune.rollouts import PROMPTS, describe_job
-from tests.numerics.runs import train
+from tests.support.ranks.runs import train
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
 from workers.numerics.state import Array

@@ -7,7 +7,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from typing import Any
 from unittest.mock import Mock, patch
 
-from tests.megatron_files import FOLDER
+from tests.support.datasets.megatron_files import FOLDER
 
 UNUSED_MODULES = (
     *("fp4_utils", "fp8_utils", "process_groups_config", "tensor_parallel", "tensor_parallel.mappings", "utils"),

@@ -18,7 +18,7 @@ import mindspore as ms
 import numpy as np
 from msgspec.structs import replace
 
-from tests.released_generations import require_released_generations
+from tests.support.released_generations import require_released_generations
 from workers.common.messages.reason import NOTHING
 from workers.common.wire.activity import Activity, read_page
 from workers.compute.transport import hccl_library

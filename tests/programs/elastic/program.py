@@ -1,4 +1,4 @@
-"""A tiny language model that every layout can split, with a tied embedding, for tests/numerics/hccl_faults.py."""
+"""A tiny language model that every layout can split, with a tied embedding, for tests/numerics/devices/hccl_faults.py."""
 
 from typing import Any
 

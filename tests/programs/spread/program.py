@@ -25,7 +25,7 @@ def loss(logits, labels):
 
 
 def make_gate(folder, pause):
-    """Return the options that slow the job down while the file `held` exists. See tests.e2e.jobs.held."""
+    """Return the options that slow the job down while the file `held` exists. See tests.support.e2e.jobs.held."""
 
     def transform(item, rng):
         time.sleep(pause if os.path.exists(f"{folder}/held") else 0)

@@ -164,7 +164,7 @@ def add_checks(ctx):
     if ctx.params.get("awaits_plans"):
         await_plans()
     if ctx.params.get("checks_release"):
-        from tests.released_generations import require_released_generations
+        from tests.support.released_generations import require_released_generations
 
         require_released_generations()
     if ctx.params.get("record_memory"):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import tempfile
 from dataclasses import asdict, fields
 from pathlib import Path
 
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
 from workers.common.jobfolder.stored_recipe import NAME, RECORD, Record
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.settings import Params

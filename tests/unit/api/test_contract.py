@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from service.control.state.observation import Node
-from tests.unit.api.bench import Bench
+from tests.support.api.bench import Bench
 from tests.unit.api.public_names import RECORDED, list_public_names, read_recorded_names
 
 KEPT = Path(__file__).parent / "openapi.json"

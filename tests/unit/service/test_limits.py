@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from service.admission.sizing import check_layout_request, check_replica_size
-from tests.builders import spec
-from tests.messages import has_code
-from tests.unit.workers.test_collectives import members, together
+from tests.support.builders import spec
+from tests.support.messages import has_code
+from tests.unit.workers.collectives.test_collectives import members, together
 from workers.collectives.group import MAX_HEADER_BYTES, Outgoing
 from workers.common.errors import PeerLost, ProgramError, UnfitNode
 from workers.common.jobfolder.aliases import AliasError, resolve_aliases

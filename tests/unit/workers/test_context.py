@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.messages import pattern
+from tests.support.messages import pattern
 from workers.common.errors import ProgramError
 from workers.program import Context
 from workers.rank_hooks import RankHooks

@@ -12,8 +12,8 @@ from tokenizers import Tokenizer, decoders, models
 
 from api.cli.full.completions import ChatSession, check_sampling, print_completions, read_sampling, run_chat
 from service.settings import ROOT
-from tests.messages import has_code, pattern
-from tests.tiny_chat_model import VOCABULARY, write_model
+from tests.support.datasets.tiny_chat_model import VOCABULARY, write_model
+from tests.support.messages import has_code, pattern
 from workers.common.errors import ProgramError
 from workers.inference import process
 from workers.inference.chat_tokenizer import ChatTokenizer

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from service.control import effects
-from tests.builders import job
-from tests.messages import pattern
+from tests.support.builders import job
+from tests.support.messages import pattern
 from workers.common.local_spec import LocalFailed, checked, ranks_of, read_spec, validate, work_of
 from workers.common.spec.model import JobSpec
 from workers.host.forking import ForkServers

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.messages import has_code
+from tests.support.messages import has_code
 
 ROOT = Path(__file__).parents[3]
 PRELUDE = """

@@ -1,0 +1,1 @@
+"""Detection of faults, and recovery from them, on a real service."""

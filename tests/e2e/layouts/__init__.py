@@ -1,0 +1,1 @@
+"""Rescaling and changes of layout on a real service."""

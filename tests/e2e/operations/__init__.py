@@ -1,0 +1,1 @@
+"""Installation, clients, and operations on jobs, on a real service."""

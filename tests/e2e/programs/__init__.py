@@ -1,0 +1,1 @@
+"""Users' programs and scripts on a real service."""

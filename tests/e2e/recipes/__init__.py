@@ -1,0 +1,1 @@
+"""Fine-tuning, pretraining and tokenization on a real service."""

@@ -1,0 +1,1 @@
+"""Data loading, compared with MindSpore's own pipelines."""

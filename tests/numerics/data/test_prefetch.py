@@ -1,0 +1,225 @@
+"""A prefetching loader must be indistinguishable from reading in the rank."""
+
+import multiprocessing
+import os
+import random
+import socket
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from tests.numerics.data.test_samples import IMAGES, X, _as_in_a_rank, feed  # noqa: F401
+from tests.support.eventually import eventually
+from tests.support.messages import pattern
+from workers.common.errors import ProgramError
+from workers.common.wire.protocol import MemoryBudget
+from workers.compute.loading.prefetching import create_safeguards
+from workers.data import seeding
+from workers.data.dataset import as_indexable
+from workers.data.prefetch import loader
+from workers.data.prefetch.loader import is_input_bound
+from workers.numerics.sampling import Sampling
+from workers.program import Context, Program
+from workers.rank_hooks import RankHooks
+
+pytestmark = pytest.mark.mindspore
+RANK = os.getpid()
+
+
+@pytest.fixture(autouse=True)
+def _always_prefetch(monkeypatch):
+    monkeypatch.setattr(seeding.GENERATOR_MONITOR, "aside", None)
+    monkeypatch.setattr(loader, "WINDOW_STEPS", 1)
+    monkeypatch.setattr(loader, "WINDOW_SECONDS", 1e-9)
+    monkeypatch.setattr(loader, "MIN_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr(loader, "BACKOFF", 1000)
+    monkeypatch.setattr(loader, "is_input_bound", lambda *_: True)
+    monkeypatch.setattr(loader, "is_slower", lambda *_: False)
+
+
+def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=1 << 40):
+    """Yield what each micro-batch shows to the model, and whether the worker read it. Step 5 is regrouped."""
+    context = Context(0, {}, Path(), hooks := RankHooks(10))
+
+    seeding.GENERATOR_MONITOR.aside = hooks.aside
+
+    def record(item, rng):
+        context.metric("drawn", random.random(), 0.3)
+        context.metric("in_worker", os.getpid() != RANK)
+        return transform(item)
+
+    source = feed(dataset, transform=record)
+    sampling = Sampling(source.length, 3, 3, 1)
+    safeguards = create_safeguards(Program(model, list, (), prefetch=prefetch), None, MemoryBudget(memory))
+    reader = loader.Loader(source, sampling, hooks, safeguards)
+    try:
+        for step, micro_batches in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
+            reader.begin_step(micro_batches)
+            for micro_batch in range(micro_batches.start, min(micro_batches.stop, sampling.occupied(step))):
+                arrays = reader.fetch(step, micro_batch).arrays
+                metrics = hooks.take_metrics()
+                assert all(array.ctypes.data % 64 == 0 for array in arrays)
+                seen = [array.tobytes() for array in arrays], metrics["drawn"], np.random.rand(), random.random()
+                yield (*seen, model()), metrics["in_worker"][0] > 0
+    finally:
+        reader.stop()
+
+
+def count_prefetched(dataset, transform=lambda item: item, **options):
+    expected = [seen for seen, _ in read_steps(dataset, transform, prefetch=False, **options)]
+    found = list(read_steps(dataset, transform, **options))
+    assert [seen for seen, _ in found] == expected
+    return sum(in_worker for _, in_worker in found)
+
+
+def test_samples_metrics_and_rng_states_match_with_a_shared_file(tmp_path):
+    (tmp_path / "rows").write_bytes(X.tobytes())
+    with (tmp_path / "rows").open("rb", buffering=0) as file:
+
+        def read_row(index):
+            file.seek(12 * index)
+            time.sleep(0.002)
+            return np.frombuffer(file.read(12), np.float32) + np.random.rand()
+
+        assert count_prefetched(np.arange(20), read_row) >= 8
+
+
+def test_image_folder_with_random_transforms_is_prefetched(tmp_path):
+    import mindspore.dataset as ds
+    from PIL import Image
+
+    (tmp_path / "cat").mkdir()
+    for number, image in enumerate(IMAGES[:20]):
+        Image.fromarray(image).save(tmp_path / "cat" / f"{number}.png")
+    assert count_prefetched(ds.ImageFolderDataset(str(tmp_path), decode=True).map(ds.vision.RandomCrop(4))) >= 8
+
+
+def test_rows_that_are_drawn_in_each_epoch_are_prefetched():
+    import mindspore.dataset as ds
+
+    weighted = ds.NumpySlicesDataset({"x": X}, sampler=ds.WeightedRandomSampler([1.0] * len(X)))
+    assert count_prefetched(as_indexable(weighted.shuffle(4).take(18))) >= 8
+
+
+def test_mindrecord_is_prefetched(tmp_path):
+    import mindspore.dataset as ds
+
+    ds.NumpySlicesDataset({"x": X}, shuffle=False).save(str(tmp_path / "rows"))
+    assert count_prefetched(ds.MindDataset(str(tmp_path / "rows"))) >= 8
+
+
+def test_error_is_raised_by_the_micro_batch_that_needs_the_sample():
+    bad = Sampling(200, 3, 3, 1).ids(4, 1)[2]
+    seen = []
+    with pytest.raises(ZeroDivisionError):
+        seen.extend(read_steps(np.arange(200), lambda index: 1 / int(index - bad)))
+    assert len(seen) == 2 * 4 + 1
+
+
+@pytest.mark.parametrize("fault", [lambda: os._exit(1), lambda: time.sleep(600), lambda: 1.0])
+def test_rank_takes_over_from_a_dead_hung_or_wrong_worker(fault, monkeypatch):
+    monkeypatch.setattr(loader, "MIN_TIMEOUT_SECONDS", 0.2)
+    assert count_prefetched(X, lambda row: row if os.getpid() == RANK else row + fault()) == 0
+
+
+def test_dataset_that_needs_the_rank_is_read_there():
+    import mindspore as ms
+
+    mixup = {}
+    weight = ms.Parameter(ms.Tensor(X[0]))
+    assert count_prefetched(X, lambda row: mixup.update(rate=random.random()) or row, model=lambda: dict(mixup)) == 0
+    assert count_prefetched(X, lambda row: row + weight.asnumpy()) == 0
+    client, server = socket.socketpair()
+    with client, server:
+        assert count_prefetched(X, lambda row: row + client.send(b"?") + len(server.recv(1))) == 0
+
+
+def test_reading_resets_model_state_that_an_evaluation_changed():
+    state = {"split": "train"}
+    steps = read_steps(X, lambda row: state.update(split="train") or row, model=lambda: dict(state))
+    assert any(in_worker for _, in_worker in steps)
+    for seen, _ in steps:
+        assert seen[-1] == {"split": "train"}
+        state["split"] = "validation"
+
+
+def test_stopped_worker_finishes_its_read():
+    lock = multiprocessing.Lock()
+    is_reading = multiprocessing.RawValue("b")
+
+    def read(key):
+        with lock:
+            is_reading.value = True
+            time.sleep(0.1)
+
+    worker = loader.Worker(read, 30)
+    worker.request((0, 0))
+    eventually(lambda: is_reading.value, 30)
+    worker.stop()
+    assert lock.acquire(block=False)
+
+
+def test_late_difference_fails_the_job():
+    state = {"offset": 0}
+    steps = read_steps(X, lambda row: row + state["offset"])
+    assert any(in_worker for _, in_worker in steps)
+    state["offset"] = 1
+    with pytest.raises(ProgramError, match=pattern("data_prefetch_differs")):
+        list(steps)
+
+
+def test_no_worker_without_memory_or_benefit(monkeypatch):
+    assert count_prefetched(X, memory=1 << 20) == 0
+    monkeypatch.setattr(loader, "is_slower", lambda *_: True)
+    assert count_prefetched(X) == 0
+    times = [loader.ReadTime(0.1, 0.02), loader.ReadTime(1, 0.02), loader.ReadTime(0.004, 0.002)]
+    assert [is_input_bound(each, 4, 1) for each in times] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("is_idle", "sleeps", "forks"), [(False, False, False), (True, False, True), (False, True, True)]
+)
+def test_reading_that_computes_needs_an_idle_core(monkeypatch, is_idle, sleeps, forks):
+    clock = SimpleNamespace(wall=1.0, cpu=0.0)
+
+    def read(item):
+        clock.wall += 1
+        clock.cpu += not sleeps
+        return item
+
+    monkeypatch.setattr(loader, "time", SimpleNamespace(perf_counter=lambda: clock.wall, thread_time=lambda: clock.cpu))
+    monkeypatch.setattr(loader, "read_idle_seconds", lambda: clock.wall * is_idle)
+    monkeypatch.setattr(loader, "is_input_bound", is_input_bound)
+    assert any(in_worker for _, in_worker in read_steps(X, read)) == forks
+
+
+def test_only_usable_cores_count_as_idle(monkeypatch):
+    cores = [SimpleNamespace(idle=10**index, iowait=0) for index in range(3)]
+    monkeypatch.setattr("psutil.cpu_times", lambda percpu: cores)
+    for usable, seconds in (({0, 2}, 101), ({4, 5, 6}, 111)):
+        monkeypatch.setattr(os, "sched_getaffinity", lambda _, usable=usable: usable)
+        assert loader.read_idle_seconds() == seconds
+
+
+def test_the_read_time_of_a_micro_batch_includes_the_workers():
+    def read_slowly(item, rng):
+        time.sleep(0.005)
+        return item
+
+    hooks = RankHooks(10)
+    seeding.GENERATOR_MONITOR.aside = hooks.aside
+    source = feed((X,), transform=read_slowly)
+    safeguards = create_safeguards(Program(lambda: None, list, ()), None, MemoryBudget(1 << 40))
+    reader = loader.Loader(source, Sampling(source.length, 1, 2, 1), hooks, safeguards)
+    try:
+        for step in range(9):
+            reader.begin_step(range(1))
+            reader.fetch(step, 0)
+            assert reader.read_seconds >= 0.005
+            time.sleep(0.03)  # stands for the passes, during which the worker reads ahead
+        assert reader._received > 4
+    finally:
+        reader.stop()

@@ -1,0 +1,1 @@
+"""Training and communication on emulated NPUs and simulated devices."""

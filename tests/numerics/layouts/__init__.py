@@ -1,0 +1,1 @@
+"""Parallel layouts give the weights of one rank, within their planned memory."""

@@ -1,0 +1,1 @@
+"""Users' networks, losses and optimizers, compared with plain MindSpore."""

@@ -1,0 +1,1 @@
+"""The fine-tuning and pretraining recipe, compared with transformers, TRL and Megatron."""

@@ -1,0 +1,1 @@
+"""MindSpore's runtime in a rank: operators, threads, memory and processes."""

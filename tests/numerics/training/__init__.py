@@ -1,0 +1,1 @@
+"""The training loop with real ranks: regroups, checkpoints, evaluation and anomalies."""

@@ -1,0 +1,1 @@
+"""An API server without a controller, and stored jobs for it to serve."""

@@ -1,0 +1,1 @@
+"""Tiny models, texts and token files for the tests of language models."""

@@ -1,0 +1,1 @@
+"""Jobs, faults and browser pages on a running service."""

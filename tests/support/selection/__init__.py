@@ -1,0 +1,1 @@
+"""The selection and order of tests: samples, recorded durations and failures, and what CI must always run."""
