@@ -228,7 +228,7 @@ def test_a_script_may_have_a_workers_module_and_a_recording_hook_and_swap_its_we
 @pytest.mark.parametrize("change", ["handle.remove()", "schedule['is_frozen'] = False"])
 def test_a_callback_that_changes_a_gradient_hook_is_refused(tmp_path, change):
     project = write_project(tmp_path, UNFREEZING.format(change=change))
-    with pytest.raises(LocalFailed, match="a callback changed (gradient_hooks|__main__.schedule)"):
+    with pytest.raises(LocalFailed, match=r"a callback changed (gradient_hooks|__main__.schedule)"):
         train_elastic(tmp_path, "--mode pynative", project=project)
 
 
