@@ -124,7 +124,8 @@ class Overlay:
                 connection.set_authorizer(functools.partial(authorize, path))
             return connection
 
-        vars(sqlite3)["connect"] = vars(sqlite3.dbapi2)["connect"] = connect
+        vars(sqlite3)["connect"] = connect
+        vars(sqlite3.dbapi2)["connect"] = connect
 
     def read_journal(self) -> Journal:
         """Return what the view's processes have seen and changed."""

@@ -58,7 +58,8 @@ class OutsideChanges:
         """Read what earlier leaders have registered."""
         keys = [key for key in self._storage.list(self._folder) if key.startswith(f"{self._folder}/{PREFIX}")]
         lists = {key: _decode_stamps(self._storage.read(key)) for key in keys}
-        self._own = self._loaded = lists.pop(self._key, {})
+        self._loaded = lists.pop(self._key, {})
+        self._own = self._loaded
         self.inherited = {name: stamp for each in lists.values() for name, stamp in each.items()}
         self._renames = json.loads(self._storage.read(self._renames_key) or "[]")
 
@@ -89,7 +90,8 @@ class OutsideChanges:
 
     def compare(self, folder: Path) -> list[str]:
         """Return the files that differ from the stamps in a folder, and prepare for the callbacks to run again."""
-        stored = self._stored = self._loaded | self.inherited | _read_stored(folder)
+        stored = self._loaded | self.inherited | _read_stored(folder)
+        self._stored = stored
         self._undo_renames()
         found = {name: now for name, stamp in stored.items() if (now := _read_stamp(name)) != stamp}
         self._early = {name: stored[name] for name, now in found.items() if now in (None, FOLDER)}

@@ -16,6 +16,7 @@ from mindspore import Parameter, Tensor, amp, nn, ops
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.cells.modes import STATISTICS
+from workers.compute.cells.silence import silencing
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.cells import (
@@ -40,7 +41,6 @@ from workers.compute.elastic.gradient_hooks import GradientHooks
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
-from workers.compute.engine.silence import silencing
 from workers.compute.internals.cells import get_children, has_hooks
 from workers.compute.internals.helpers import list_helper_parameters, list_helpers
 from workers.compute.internals.runtime import discard_tape

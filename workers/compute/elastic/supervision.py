@@ -21,6 +21,7 @@ from mindspore import Parameter, Tensor, nn
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, get_argument, kind_of
+from workers.compute.cells.silence import silencing
 from workers.compute.device.arrays import (
     LINK,
     Value,
@@ -40,7 +41,6 @@ from workers.compute.elastic.comparison import HALF_TOLERANCE, Agreement, Sample
 from workers.compute.elastic.gradient_hooks import muting_hooks
 from workers.compute.elastic.mode_readers import reads_mode
 from workers.compute.engine.side_effects import Snapshot, has_changed, take_snapshot
-from workers.compute.engine.silence import silencing
 from workers.compute.engine.supervisor import Run, StepFacts
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.eager.value_hasher import ValueHasher

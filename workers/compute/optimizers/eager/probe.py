@@ -14,10 +14,10 @@ from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.cells.silence import silencing
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import read_clock
-from workers.compute.engine.silence import silencing
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.factory import count_listed_rates
