@@ -81,8 +81,10 @@ def names_program_terms(code):
 @pytest.mark.slow
 def test_each_message_for_programs_has_a_variant_unless_no_elastic_job_reaches_it():
     paths = [path.relative_to(ROOT) for name in ("api", "service", "workers") for path in (ROOT / name).rglob("*.py")]
-    sources = [(ROOT / path).read_text() for path in paths if not str(path).startswith(PROGRAM_MODULES)]
+    skipped = (*PROGRAM_MODULES, "workers/common/messages/codes.py")  # it only declares codes
+    sources = [(ROOT / path).read_text() for path in paths if not str(path).startswith(skipped)]
     used = {word for source in sources for word in re.findall(r"(?<=[\"[])\w+", source)}
+    used |= {name.lower() for source in sources for name in re.findall(r"\bCode\.(\w+)", source)}
     unreachable = re.compile("|".join(" ".join(PROGRAM_CODES.values()).split()))
     reached = {reason.select_script_code(code) for code in used & MESSAGES.keys() if not unreachable.fullmatch(code)}
     assert len([*filter(names_program_terms, MESSAGES)]) > 200
