@@ -206,6 +206,21 @@ class Unfreezing(ms.Callback):
 
 model.train(1, data, [Unfreezing()])
 """
+SCALED_CLIPPING = """
+class Scaling(nn.TrainOneStepCell):
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.factor = {attribute}
+
+    def construct(self, x, y):
+        value = self.network(x, y)
+        gradients = self.grad(self.network, self.weights)(x, y, ms.ops.full_like(value, {factor}))
+        self.optimizer(tuple(each / 256 for each in self.grad_reducer(gradients)))
+        return value
+
+matrices[0].register_hook(lambda gradient: gradient.clamp(-0.05, 0.05))
+ms.Model(Scaling(nn.WithLossCell(network, loss), optimizer)).train(1, data)
+"""
 
 
 def write_project(tmp_path, ending):
@@ -230,6 +245,19 @@ def test_a_callback_that_changes_a_gradient_hook_is_refused(tmp_path, change):
     project = write_project(tmp_path, UNFREEZING.format(change=change))
     with pytest.raises(LocalFailed, match=r"a callback changed (gradient_hooks|__main__.schedule)"):
         train_elastic(tmp_path, "--mode pynative", project=project)
+
+
+def test_a_clipping_hook_sees_the_loss_scale_in_any_attribute(tmp_path):
+    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=256.0, factor="self.factor"))
+    run = train_elastic(tmp_path, "--mode pynative", workers=2, project=project, conformance="on")
+    assert [check.outcome for check in run.result.conformance] == ["passed"]
+    assert not any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
+
+
+def test_a_clipping_hook_under_a_literal_loss_scale_gets_a_warning(tmp_path):
+    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=1.0, factor=256.0))
+    run = train_elastic(tmp_path, "--mode pynative", workers=2, project=project)
+    assert any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
 
 
 def test_a_bare_except_cannot_ignore_the_refusal_of_a_second_call(tmp_path):

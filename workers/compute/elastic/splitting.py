@@ -23,6 +23,7 @@ from workers.compute.elastic.cells import (
     CellUpdate,
     Scratch,
     ScriptLoss,
+    StandIn,
     create_stand_in,
     flatten_outputs,
     flatten_results,
@@ -50,7 +51,7 @@ from workers.numerics.state import Array
 from workers.program import BufferKind, Program
 
 SCALE_ATTRIBUTES = "scale_sense", "loss_scale", "sens"
-"""Where training cells keep their loss scale. Another factor would only change what underflows."""
+"""Where training cells keep their loss scale. Another factor changes only what underflows, and what hooks see."""
 Batch = Sequence[Tensor]
 cast = ops.Cast()
 
@@ -236,6 +237,8 @@ class CellSplitter:
         last_outputs = outputs if keeps_shapes else self._run_network(last)[0]
         comparison = CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1))
         agreement = self._compare(comparison, stand_in.muster_scratch)
+        if self._workers > 1 and not agreement.mutes_hooks:
+            scale, agreement = self._find_scale_of_hooks(stand_in, last, last_outputs) or (scale, agreement)
         samples = list_samples(first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:])
         if len(comparison.shapes) == 1 and self._ignores_shapes(first, *comparison.shapes):
             stand_in.muster_scratch.expect_shapes(*comparison.shapes)
@@ -264,6 +267,22 @@ class CellSplitter:
             extra_state=_name_uniquely([scale, *held] if isinstance(scale, Parameter) else held),
         )
         return Split(program, agreement.outputs, update.muster_supervisor, usage.unknown)
+
+    def _find_scale_of_hooks(
+        self, stand_in: StandIn, batch: Batch, outputs: Any
+    ) -> tuple[Parameter | float, Agreement] | None:
+        """Return a number of the cell that explains the hooks' effect as the loss scale. Warn if there is none.
+
+        Otherwise the hooks run again in the update, on the mean gradient, whereas a worker clips only its own.
+        """
+        for scale in _list_numbers(self._cell):
+            comparison = CellComparison(self._cell, stand_in, batch, outputs, _create_reader(scale, 1))
+            found = run_uncompiled(comparison.compare)
+            if isinstance(found, Agreement) and found.mutes_hooks:
+                return scale, found
+        names = abridge([item.name for item in self._weights if item.hooks()])
+        self.notes.append(Reason.of("elastic_hook_on_mean", where=self._where, names=names))
+        return None
 
     def _ignores_shapes(self, batch: Batch, shapes: Sequence[tuple[int, ...]]) -> bool:
         """Return whether the cell reshapes columns after the first, and that changes neither the loss nor its gradient.
@@ -372,6 +391,13 @@ def _find_loss_scale(cell: nn.Cell) -> Parameter | float:
     scales = (each for each in values if isinstance(each, Parameter | float | int))
     scale = next((each for each in scales if not isinstance(each, Parameter) or each.size == 1), 1.0)
     return scale if isinstance(scale, Parameter) else float(scale) or 1.0
+
+
+def _list_numbers(cell: nn.Cell) -> list[Parameter | float]:
+    """Return a cell's own attributes that could be a loss scale. Parameters come first, because they may change."""
+    parameters = [item for item in cell.get_parameters(expand=False) if item.size == 1]
+    numbers = (each for each in vars(cell).values() if type(each) in (int, float))
+    return [each for each in (*parameters, *dict.fromkeys(map(float, numbers))) if float(each) > 1]
 
 
 def _name_uniquely(parameters: list[Parameter]) -> list[Parameter]:
