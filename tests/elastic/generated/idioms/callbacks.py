@@ -159,9 +159,9 @@ def best_model(script):
     add_class(script, "SaveBest", "model, net, validation, output", 'self.best = float("-inf")', epoch_end=body)
 
 
-@CALLBACKS.idiom(3, when=can_evaluate)
+@CALLBACKS.idiom(3, when=lambda script: can_evaluate(script) and not (script.is_sharded and script.is_classifier))
 def early_stopping(script):
-    """It needs the metrics of `Model.fit`."""
+    """It needs the metrics of `Model.fit`. Under msrun, it raises an error for an accuracy of 0."""
     options = f'min_delta=0.01, patience={script.rng.randint(1, 3)}, mode="{"max" if script.is_classifier else "min"}"'
     script.add_callback(f'train.EarlyStopping("score", {options})')
 

@@ -158,9 +158,13 @@ def momentum(script):
 
 @OPTIMIZER.idiom(3)
 def adaptive_optimizer(script):
-    """A large epsilon keeps rounding errors in small gradients from becoming full updates."""
-    kind, epsilon = script.rng.choice([("Adam", "eps"), ("AdamWeightDecay", "eps"), ("RMSProp", "epsilon")])
-    script.add(f"optimizer = nn.{kind}(net.trainable_params(), rate, {epsilon}=1e-3)")
+    """A large epsilon keeps rounding errors in small gradients from becoming full updates.
+
+    RMSProp gets a slow decay instead. Its CPU kernel adds epsilon outside the square root in vectorized code and
+    inside it otherwise, and plain MindSpore divides the work between the two by timing.
+    """
+    kind, option = script.rng.choice([("Adam", "eps=1e-3"), ("AdamWeightDecay", "eps=1e-3"), ("RMSProp", "decay=0.99")])
+    script.add(f"optimizer = nn.{kind}(net.trainable_params(), rate, {option})")
 
 
 @OPTIMIZER.idiom(2)
