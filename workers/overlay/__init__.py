@@ -21,4 +21,7 @@ The view has these limits:
 - Only logs that the leader holds open or appends to from Python are cut. A file that the callbacks rewrite keeps its
   newer content until they write it again. The warning covers 1,000 paths, and omits the changes of other threads, child
   programs and native code.
+- A repeated rename fails if its source folder has been created again.
+- A private copy of a busy SQLite database may be inconsistent. A child program's deletions in a shared database are not
+  checked.
 """
