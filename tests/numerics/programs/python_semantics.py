@@ -1,6 +1,6 @@
 """Starts a rank of each case in one process, and prints its refusal, or its notes and its weights after training.
 
-A case is the name of a program, followed by options: explicit, unchecked, pipelined.
+A case is the name of a program, followed by options: explicit, unchecked, pipelined, script.
 """
 
 import gc
@@ -15,7 +15,7 @@ import numpy as np
 from tests.support.ranks.one_process import step
 from workers.common.errors import ProgramError
 from workers.common.local_spec import read_spec, validate, work_of
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import RUNS_SCRIPT, Reason, kinds_in
 from workers.common.wire.activity import ActivityPage
 from workers.compute.checks.python_semantics import PythonCheck
 from workers.compute.device.runtime import choose_device
@@ -65,10 +65,13 @@ def main():
     for case in sys.argv[2:]:
         gc.freeze()
         name, *options = case.split()
+        if "script" in options:  # the rank of an elastic script reports other codes
+            RUNS_SCRIPT.set()
         try:
             found[case] = train(Path(sys.argv[1]), name, options)
         except ProgramError as error:
             found[case] = describe(Reason.from_error(error))
+        RUNS_SCRIPT.clear()
     Path("found.json").write_text(json.dumps(found))
 
 

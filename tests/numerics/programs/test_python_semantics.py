@@ -29,6 +29,10 @@ REFUSED = {
     "DroppedAppend": "graph_other_output",
     "AppendForOtherStage pipelined": "graph_stage_state",
     "HalvedRate": "graph_rate_in_place",
+    # The probe refuses these before the comparison with Python, under other codes in an elastic script.
+    "VisibleCounter explicit": "graph_carried_state",
+    "VisibleCounter explicit script": "graph_carried_state_in_script",
+    "NoiseBesideLayerDrop explicit pipelined script": "graph_constant_draw_in_script",
 }
 WARNED = {"RunningMean explicit": "graph_carried_state", "PrivateGenerator explicit": "graph_constant_draw"}
 INTERPRETED = ["LazyTable", "LazyTableInDict"]

@@ -64,7 +64,12 @@ SPREAD_FACTOR = 10
 MAX_DIFFERENCE = 5e-5
 MAX_HALF_DIFFERENCE = 3e-2
 HALF_NAMES = frozenset({"float16", "bfloat16", "half"})
-SYMPTOMS = Code.REFUSED_GRADIENTS, Code.HEARD_CONSTANT_NOISE  # without their variants for elastic scripts
+SYMPTOMS = (
+    Code.REFUSED_GRADIENTS,
+    Code.REFUSED_GRADIENTS_IN_SCRIPT,
+    Code.HEARD_CONSTANT_NOISE,
+    Code.HEARD_CONSTANT_NOISE_IN_SCRIPT,
+)
 """The refusals whose cause this check may be able to name."""
 ASSIGNMENTS = "assign()", "assign_add()", "assign_sub()"
 NAME_SUFFIX = re.compile(r"(\.cell_contents|\[.*\])+$")

@@ -166,8 +166,7 @@ def test_every_member_is_in_the_catalogs() -> None:
 
 def test_a_new_script_variant_does_not_bypass_a_decision() -> None:
     variants = {code + SCRIPT_SUFFIX for code in Code} & MESSAGES.keys()
-    # PythonCheck looks for the cause of these two only in programs.
-    assert variants - set(Code) == {"heard_constant_noise_in_script", "refused_gradients_in_script"}
+    assert variants - set(Code) == set()
 
 
 def test_a_message_holds_a_member_as_a_plain_string() -> None:
