@@ -4,6 +4,11 @@ The leader stores the callbacks' state together with their files. Its successor 
 recorded outputs of the later steps. Each checkpoint has a copy of both, to which a restart returns (script_files.py).
 """
 
+# ruff: noqa: E402
+from workers.rank.late_imports import require_same_release
+
+require_same_release()  # before the other imports, which could fail
+
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

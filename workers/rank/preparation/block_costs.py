@@ -4,6 +4,11 @@ A rank with an accelerator measures the profile at startup, because `layout: aut
 device has no free memory for a second process.
 """
 
+# ruff: noqa: E402
+from workers.rank.late_imports import require_same_release
+
+require_same_release()  # before the other imports, which could fail
+
 import logging
 import time
 from collections.abc import Callable

@@ -1,5 +1,10 @@
 """Rank startup for `execution: blocks` and `eager`: traces the model, and allocates only this rank's parameters."""
 
+# ruff: noqa: E402
+from workers.rank.late_imports import require_same_release
+
+require_same_release()  # before the other imports, which could fail
+
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
