@@ -101,6 +101,21 @@ def test_an_edited_copy_has_the_options_of_its_code(copy):
     assert list_traits(copy) == {"recipe", "rewards"}
 
 
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_copy_with_crlf_has_all_options(copy, has_record):
+    for path in (*copy.rglob("*.py"), copy / RECORD):
+        path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
+    if not has_record:
+        (copy / RECORD).unlink()
+    assert find_options(copy) == set(PARAM_NAMES)
+    assert list_traits(copy) == {"recipe", "rewards"}
+
+
+def test_a_service_that_reads_no_record_finds_its_options(tmp_path):
+    settings = (FOLDER / "settings.py").read_text()  # release 0.6.0 searches only this text
+    assert {name for name in list_fields(extract_recipe("4db9560f", tmp_path)) if name not in settings} == set()
+
+
 def test_an_older_recipe_that_overwrites_a_copy_keeps_its_behavior(copy):
     extract_recipe(RELEASE_0_5, copy.parent)
     assert list_traits(copy) == {"recipe", "rewards", "latent targets"}

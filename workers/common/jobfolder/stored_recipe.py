@@ -34,6 +34,9 @@ SHALLOW_MERGE = b"DEFAULTS | drop_nulls({**given, **params.config})"
 LATENT_TARGETS = b"config.latent and params.lora_targets == Params.lora_targets"
 """In models/config.py of release 0.5.0."""
 
+# Release 0.7.0, whose record a user may delete.
+OPTION_FILES = (SETTINGS, *(f"option_groups/{name}.py" for name in ("data", "model", "rollouts", "training")))
+
 ReadFiles = Callable[[Collection[str]], Mapping[str, bytes]]
 """Returns the content of those named files that exist."""
 
@@ -65,7 +68,7 @@ def has_option(code: bytes, name: str) -> bool:
         return name in record.options
     # An option is a dataclass field. Its name alone may also be a word of another option's help.
     declaration = re.compile(rb"^[ \t]+%b[ \t]*:" % re.escape(name.encode()), re.MULTILINE)
-    return any(map(declaration.search, read(record.option_files if record else [SETTINGS]).values()))
+    return any(map(declaration.search, read(record.option_files if record else OPTION_FILES).values()))
 
 
 def has_rewards(code: bytes) -> bool:

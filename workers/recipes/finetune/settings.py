@@ -14,6 +14,17 @@ from .option_groups.rollouts import RolloutOptions
 from .option_groups.training import TrainingOptions
 from .options import FINETUNE, PRETRAIN, Option
 
+# A service of release 0.6.0 or earlier searches this file for an option's name, and refuses or drops an option that it
+# does not find. These are the options of that release. Do not add new ones.
+# adam_beta1 adam_beta2 adapter add_tokens bias_update_rate blockwise_above chat_template_kwargs check_tokens clip_norm
+# config cooldown cooldown_floor data decay_steps depth_scaled_init dpo_beta end_token eval_prompts from_scratch
+# frozen_layers group_size ignore_columns keeps_held_out kernels kl_beta learning_rate length lora lora_alpha
+# lora_dropout lora_head lora_targets mask_documents mask_empty_think mask_truncated_completions max_completion_length
+# max_validation min_learning_rate model mtp_loss_weight objective pack pack_length padding_free parts phases
+# rename_columns revision reward reward_timeout reward_weights rollout_batch_size scale_rewards schedule schedule_steps
+# skip_bad_records sources stack_experts system teacher teacher_revision temperature template tokenizer validation
+# validation_data validation_files validation_samples warmup weight_decay weights z_loss
+
 ON_POLICY = ("grpo", "distill")
 """The objectives that train on the model's own completions."""
 ROLLOUT_OPTIONS = (
