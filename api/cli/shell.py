@@ -108,7 +108,7 @@ class SavedStateClient(Client):
     """A client for the saved state of `muster launch`, in which no job advances. It refuses to wait for one."""
 
     def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[responses.Job]:
-        """See Client.watch."""
+        """Yield as `Client.watch` does, but raise ValueError if no running service can advance the job."""
         for status in super().watch(job, limit, every):
             yield status
             require_live_service(self, status)

@@ -67,7 +67,7 @@ class HcclFindings:
     is_full_size: bool = False
     """Whether that all-to-all had a large model's tensors."""
     counts: tuple[int, ...] = ()
-    """See HcclRecord.counts."""
+    """If HCCL refused some of the server's devices as a group, the only rank counts that a pass covers."""
 
 
 class HcclChecks:

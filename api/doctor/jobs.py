@@ -152,7 +152,7 @@ class Launcher:
     """The spec's `python`, or "" for Muster's own."""
     scratch: Path
     hashes: list[tuple[str, str, str, str]] = field(default_factory=list)
-    """See Report.hashes."""
+    """Each finished job's program, name, layouts and hash of the final weights."""
 
     @contextlib.contextmanager
     def launch(

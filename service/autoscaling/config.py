@@ -50,7 +50,7 @@ class _Loader(yaml.SafeLoader):
     """Ray's YAML dialect, with anchors. A duplicate key is rejected, because it would silently drop a worker group."""
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        """See yaml.SafeLoader."""
+        """Compose a mapping, and reject duplicate keys and keys that are not scalars."""
         node = super().compose_mapping_node(anchor)
         seen = set()
         for key, _ in node.value:

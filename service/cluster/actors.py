@@ -117,9 +117,9 @@ class RankHostActor:
         return self._host.tell(command)
 
     def end(self) -> bool:
-        """See RankHost.end."""
+        """Kill the rank and all its descendants. Return whether none is left."""
         return self._host.end()
 
     def strike(self, fault: str, others: list[str]) -> str:
-        """See RankHost.strike."""
+        """Inject a fault for a drill. Return an error message, or "" on success."""
         return self._host.strike(fault, others)

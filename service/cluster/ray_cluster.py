@@ -113,7 +113,7 @@ class RayCluster:
         self._watcher.start()
 
     def capacity(self) -> Capacity:
-        """See Cluster.capacity."""
+        """Return the nodes of Ray's latest listing. Raises ClusterUnavailable after NODES_STALE_SECONDS without one."""
         if time.monotonic() - self._nodes_listed_at > NODES_STALE_SECONDS:
             raise ClusterUnavailable(f"Ray has not answered for {NODES_STALE_SECONDS:g} s")
         return Capacity(self._nodes)
@@ -128,7 +128,7 @@ class RayCluster:
         return list_live_hosts()
 
     def launch(self, order: LaunchRequest) -> None:
-        """See Cluster.launch."""
+        """Create the host as a detached actor on its node, unless it exists. Ray never restarts it."""
         name = order.name
         if self._observations.get(name) is not None:
             return
@@ -153,7 +153,7 @@ class RayCluster:
         self._adopt(name, handle)
 
     def end(self, name: HostName, node: str) -> None:
-        """See Cluster.end."""
+        """Terminate the host on a background thread, unless that has begun."""
         with self._lock:
             # The caller may not know yet that the host is being ended, or has been.
             if self._is_terminated(name):
@@ -162,7 +162,7 @@ class RayCluster:
         self._termination_pool.submit(self._end, name, node)
 
     def send_command(self, name: HostName, command: Command) -> None:
-        """See Cluster.send_command."""
+        """Send a command to the host's actor without waiting for the reply. A failure is only logged."""
         if (handle := self._handles.get(name)) is None:
             return
         try:
@@ -214,7 +214,7 @@ class RayCluster:
         self._observations.forget(job, keep)
 
     def close(self) -> None:
-        """See Cluster.close."""
+        """Stop the threads that call Ray, and then disconnect from it. Hosts keep running."""
         self._is_closed.set()
         # Shutting down Ray while another thread calls it crashes this process.
         self._watcher.join()

@@ -50,7 +50,7 @@ class BackgroundExecutor(DaemonExecutor):
         self._one = threading.Lock()
 
     def submit(self, act: Callable[..., Result], /, *args: Any, **options: Any) -> Future[Result]:
-        """See Executor.submit."""
+        """Start a daemon thread that runs the task once no other task is running."""
 
         def run() -> Result:
             with self._one:

@@ -20,7 +20,7 @@ class InlineExecutor(Executor):
     """Runs a task in the calling thread. For a folder, that is faster than another iteration of the loop."""
 
     def submit(self, task: Callable[..., Result], /, *args: Any, **options: Any) -> Future[Result]:
-        """See Executor.submit."""
+        """Run the task on the calling thread, and return a completed future."""
         future: Future[Result] = Future()
         try:
             future.set_result(task(*args, **options))

@@ -28,7 +28,7 @@ class LaunchProgress:
     is_released: bool = False
     """Whether the latest allocation has stopped all of its processes. Otherwise it was killed, or is suspended."""
     last_run: int = 0
-    """See `JobState.last_run`."""
+    """The latest generation that has trained or, if Muster has seen none of the job's steps, that has started."""
 
 
 def load_progress(home: Path) -> LaunchProgress:

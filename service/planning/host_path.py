@@ -97,7 +97,7 @@ class HcclPath(HostPath):
     """Each of a node's eight devices has its own interface."""
 
     def get_bandwidth(self, peers: int) -> float:
-        """See HostPath.get_bandwidth."""
+        """Return the total bandwidth in bytes/s of one link per peer, up to MESH_LINKS links."""
         return self.reduce * min(max(1, peers), MESH_LINKS)
 
     def exchange_seconds(self, received: float, from_other_nodes: float, peers: int = 1) -> float:

@@ -98,14 +98,14 @@ class EventFiles:
         self._names = MetricNames(lambda name: str(scalar(name, 0).value[0].tag))
 
     def add(self, points: Sequence[Point]) -> None:
-        """See tracker.MetricWriter.add."""
+        """Append the points to the event file as scalars, and flush it."""
         for point in self._names.rename(points):
             value = scalar(point.name, point.value)
             self._writer.write_event(Event(wall_time=point.at.timestamp(), step=point.step, summary=value))
         self._writer.flush()
 
     def end(self, job: Tracked) -> None:
-        """See tracker.MetricWriter.end."""
+        """Close the event file, which does not record the job's outcome."""
         self.close()
 
     def close(self) -> None:
@@ -133,7 +133,7 @@ class MlflowRun:
             self._client.log_batch(self._run, params=params[begin : begin + MAX_PARAMS_PER_REQUEST])
 
     def add(self, points: Sequence[Point]) -> None:
-        """See tracker.MetricWriter.add."""
+        """Log the points to the MLflow run, in requests of at most MAX_METRICS_PER_REQUEST metrics."""
         names = {point.name for point in points}  # an evaluation reports all its metrics at the same step
         points = [replace(point, name=_avoid_folder_clash(point.name, names)) for point in points]
         # Resending is safe: MLflow deduplicates metrics with equal value, step and timestamp.
@@ -145,10 +145,10 @@ class MlflowRun:
             self._client.log_batch(self._run, metrics=metrics[begin : begin + MAX_METRICS_PER_REQUEST])
 
     def end(self, job: Tracked) -> None:
-        """See tracker.MetricWriter.end."""
+        """Set the run's final status, and tag it with the hash of the weights if the job has a result."""
         if job.result is not None:
             self._client.log_batch(self._run, tags=[RunTag("muster.weights_sha256", job.result["weights_sha256"])])
         self._client.set_terminated(self._run, STATUS[job.phase])
 
     def close(self) -> None:
-        """See tracker.MetricWriter.close."""
+        """Do nothing: `add` buffers no points."""

@@ -96,6 +96,7 @@ class BucketedReduce:
         last = self._order[-1]
         self._pending_slots.clear()  # a rank without micro-batches has marked nothing
         self._start_ready_buckets()
+        # The last bucket may share its receive buffers with an earlier one, so the overlapped buckets must end first.
         self._group.join()
         if self._must_send_order and len(self._ready) == len(self._order):
             header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
@@ -123,6 +124,8 @@ class BucketedReduce:
             return
         while self._started < len(self._order) - 1:  # `collect` starts the last bucket
             bucket = self._order[self._started]
+            # Do not skip to a later bucket that is ready. Messages carry no bucket number, so a peer would add its data
+            # to the wrong bucket.
             if self._pending_slots[bucket]:
                 return
             self._group.submit(partial(self._reduce_bucket, bucket))

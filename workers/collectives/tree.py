@@ -162,6 +162,8 @@ class TreeReduce:
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
+        # Every member gets the header, even one that gets no partial sums from this rank. Each decides by itself when
+        # to save or to regroup, so all must see the same headers.
         first = _Round(self._others)
         self._list_sums(first, 0, micro_batch_count, mine)
         headers = self._order_headers(header, self._exchange(encode(header), first))
@@ -217,6 +219,8 @@ class TreeReduce:
             into.parts[span] = {node: flat[begin:end] for node, flat in mine.items()}
             for peer in route.senders:
                 expected = into.expected[peer]
+                # The buffers carry no labels. The receiver derives a peer's subtrees from its range, so every rank's
+                # `mine` must be in the order of `cover`.
                 for node in cover(micro_batch_count, *self._ranges[peer]):
                     # One piece arrives while the previous one is added.
                     expected.append((span, node, self._inbox.floats((peer, node, piece % 2, index), end - begin)))
@@ -270,6 +274,8 @@ class TreeReduce:
                 # `result` may be one of the partial sums, so the total must form elsewhere.
                 scratch = self._shared[begin - self._base : end - self._base] if has_peers else target
                 total = sum_subtree(kind, (0, totals.micro_batch_count), pieces, scratch)
+                # Divide only the complete sum. If ranks divided their partial sums, the rounding would depend on how
+                # the micro-batches are assigned to them.
                 average(kind, total, totals.weight, totals.samples, scratch)
                 if has_peers:
                     target[...] = scratch

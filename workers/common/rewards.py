@@ -54,7 +54,7 @@ class Scores:
     metrics: dict[str, float] = field(default_factory=dict)
     """The means of the values that the functions have passed to `log_metric`."""
     error_parts: dict[str, Any] | None = None
-    """See `Reason.parts`."""
+    """The message code and the arguments of `error`, from which it can be translated."""
     failed_function: int | None = None
     """The index of the function that `error` is about."""
     lost: list[tuple[int, int]] = field(default_factory=list)

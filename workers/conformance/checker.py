@@ -70,6 +70,7 @@ class Checker:
         self._storage = storage
         self._announce = announce
         self._exemption = find_exemption(work)
+        # A single thread keeps the tasks in order, so the leader's check starts only after its own upload.
         self._thread = ThreadPoolExecutor(1, "conformance")
         self._task: Future[None] | None = None
         self._verdicts: dict[str, Verdict] = {}

@@ -201,6 +201,7 @@ class Recorder(ExecutorWrapper):
         if self._skip_reason is not None:
             yield
             return
+        # A layout can begin at any step of the job, so STEPS counts from the first recorded step.
         age = index - self._steps[0].step if self._steps else 0
         self._updates.expect(index, is_overdue=age > STEPS[-1])
         with self._recording_passes(index, age):
@@ -208,6 +209,7 @@ class Recorder(ExecutorWrapper):
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """Run the forward pass, and record it if it is one of the step's first micro-batches."""
+        # The key is (seed, step, micro-batch), so all stages of a pipeline select the same micro-batches.
         number = batch.key[-1]
         if self._is_graph and batch.arrays and not self._steps:  # only a trace has the shapes earlier
             self._skip_reason = refuse_large_graph(self._inventory.matrix_elements, batch.arrays) or self._skip_reason
@@ -249,10 +251,13 @@ class Recorder(ExecutorWrapper):
             return
         if not self._steps:
             self._evaluation = record_evaluation(self._engine, is_graph=self._is_graph)
+        # The reference starts each recorded step from the job's weights. If it trained its own, rounding differences
+        # would grow from step to step, and no tolerance could tell them from an error.
         pieces = self._copy_weights(index)
         self._observers = {}
         with self.attached():
             yield
+        # An exception in the passes skips this line, so an interrupted step leaves no partial record.
         self._steps.append(StepRecord(index, pieces, [item.record for item in self._observers.values()]))
         can_copy = self._copied_bytes + self._count_step_bytes() <= min(MAX_WEIGHT_BYTES, self._spare_bytes // 2)
         self._is_full = not can_copy or age == STEPS[-1]
@@ -275,6 +280,7 @@ class Recorder(ExecutorWrapper):
         pieces = []
         for name, number in self._indices.items():
             if name in self._described and (name in self._changing or not self._steps):
+                # The reference builds the initial and the frozen weights itself, so these need only a digest.
                 is_copied = index > 0 and name in self._changing
                 value = self.model.transfer.read(name) if is_copied else self.model.transfer.get_value(name)
                 start = self.file.append(to_host(value)) if is_copied else None
@@ -295,6 +301,8 @@ class Recorder(ExecutorWrapper):
         name = self._owners.get(slot, slot)
         array = to_host(value)
         if (info := get_slice_info(self._parameters[name])) is not None:
+            # A sketch is linear. With each tensor-parallel slice at its place in a tensor of zeros, the ranks' sketches
+            # add up to the sketch of the whole gradient.
             whole = np.zeros(info.shape, np.float32)
             whole.swapaxes(0, info.axis)[info.offset :][: array.shape[info.axis]] = array.swapaxes(0, info.axis)
             array = whole
@@ -370,10 +378,12 @@ class UpdateRecorder:
             yield None
             return
         scale = np.float32(self._model.loss_scale)
+        # An optimizer is not linear, so the reference needs whole gradients to repeat the update, not sketches.
         gradients = [self._describe(x, self._file.append(self._model.gradients[x] / scale)) for x in self.names]
         updated = {item.name for item in self._model.update.updated}
         before = {name: self._read_weight(name) for name in self.names if name in updated}
         clipped: list[tuple[Piece, bytes]] = []
+        # The optimizer runs during this yield, and the callback gets its gradients after clipping.
         yield lambda tensors: clipped.extend(self._sketch_clipped(tensors, before))
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
         is_sampled = not self.fits_all_gradients
@@ -504,6 +514,7 @@ class PassRecorder:
             position, seed = self._seeded
             self._seeded = None
             end = digest_global_generators()
+            # If the generators still have the state that the seed gave them, the program has drawn nothing.
             if end != digest_global_generators(seed):
                 self.record.segments.append(GeneratorSegment(position, seed, end))
 
@@ -514,6 +525,7 @@ class PassRecorder:
         key = first
         last = int(read_tensor(cell.key)[0]) & MASK
         count = 0
+        # Each draw advances the key by a fixed function, so the keys show the number of draws without a counter.
         while key != last and count < MAX_DRAWS:
             key = advance_key(key)
             count += 1

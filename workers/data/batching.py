@@ -69,12 +69,12 @@ class BatchNode:
         return count_batches(self._operation, len(self.below))
 
     def locate(self, index: int, epoch: int) -> Iterator[SourceRow]:
-        """See Rows."""
+        """Yield the source rows of all samples in a batch."""
         for position in self._list_positions(index):
             yield from self.below.locate(position, epoch)
 
     def row(self, index: int, epoch: int) -> Row:
-        """See Rows."""
+        """Read the rows of a batch, and join them into one row."""
         rows = [self.below.row(position, epoch) for position in self._list_positions(index)]
         return self._batcher.join(rows, BatchInfo(lambda: epoch // self._repeats, lambda: index))
 

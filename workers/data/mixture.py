@@ -148,7 +148,7 @@ class Mixture(Combined):
         return sum(self.sizes[name] for name in self.used)
 
     def locate(self, index: int) -> Origin:
-        """See Combined.locate."""
+        """Return the source of a stream position, and its epoch and index there. Each epoch has its own shuffle."""
         name, draw = self.blend.locate(index)
         epoch, place = divmod(draw, self.sizes[name])
         if not self.shuffle:
@@ -173,7 +173,7 @@ class NamedParts(Combined):
         return sum(self.sizes.values())
 
     def locate(self, index: int) -> Origin:
-        """See Combined.locate."""
+        """Return the part that contains an index, and the index within it."""
         if not 0 <= index < len(self):
             raise IndexError(index)
         parts = list(self.parts.items())

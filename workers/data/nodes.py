@@ -65,7 +65,7 @@ class ColumnNode:
         return self.below.locate(index, epoch)
 
     def row(self, index: int, epoch: int) -> Row:
-        """See Rows."""
+        """Read the input's row, and apply this node's change to its columns."""
         return self.apply(self.below.row(index, epoch))
 
     def apply(self, row: Row) -> Row:
@@ -152,7 +152,7 @@ class SubsetNode(IndexNode):
         return len(self.ids)
 
     def find(self, index: int, epoch: int) -> tuple[Rows, int, int]:
-        """See IndexNode."""
+        """Look the position up in `ids`."""
         return self.below, int(self.ids[index]), epoch
 
 
@@ -168,7 +168,7 @@ class DrawNode(IndexNode):
         return self.length
 
     def find(self, index: int, epoch: int) -> tuple[Rows, int, int]:
-        """See IndexNode."""
+        """Look the position up in this epoch's draw."""
         return self.below, int(self.draw(epoch)[index]), epoch
 
 
@@ -182,7 +182,7 @@ class RepeatNode(IndexNode):
         return len(self.passes) * len(self.passes[0])
 
     def find(self, index: int, epoch: int) -> tuple[Rows, int, int]:
-        """See IndexNode."""
+        """Return the pass that contains the position, the position in it, and the input's epoch for that pass."""
         number, place = divmod(index, len(self.passes[0]))
         return self.passes[number], place, epoch * len(self.passes) + number
 
@@ -198,7 +198,7 @@ class ConcatNode(IndexNode):
         return int(self.ends[-1])
 
     def find(self, index: int, epoch: int) -> tuple[Rows, int, int]:
-        """See IndexNode."""
+        """Return the part that contains the position, the position in it, and the epoch."""
         number = int(np.searchsorted(self.ends, index, side="right"))
         return self.parts[number], index - int(self.ends[number]) + len(self.parts[number]), epoch
 
@@ -215,7 +215,7 @@ class WorkerNode(IndexNode):
         return len(self.parts) * self.length
 
     def find(self, index: int, epoch: int) -> tuple[Rows, int, int]:
-        """See IndexNode."""
+        """Return the input whose batch contains the position, the position in it, and the epoch."""
         step, rest = divmod(index, len(self.parts) * self.batch_size)
         begin = step * self.batch_size
         worker, place = divmod(rest, min(self.batch_size, self.length - begin))
@@ -237,5 +237,5 @@ class ZipNode:
             yield from part.locate(index, epoch)
 
     def row(self, index: int, epoch: int) -> Row:
-        """See Rows."""
+        """Merge the columns of all inputs' rows at this position."""
         return {name: value for part in self.parts for name, value in part.row(index, epoch).items()}

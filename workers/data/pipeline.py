@@ -72,7 +72,7 @@ class Pipeline:
     IS_MUSTER_PIPELINE = True
     """Lets `is_pipeline` recognize this class without importing it, and with it MindSpore."""
     is_even = False
-    """See Sampling."""
+    """Whether an epoch's last step is divided equally among all micro-batches, as a script's workers divide it."""
 
     def __init__(self, dataset: Any) -> None:
         """Keep the dataset seed that `build` has left: reading a sample changes it."""

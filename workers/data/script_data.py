@@ -139,7 +139,7 @@ class ScriptPipeline(Pipeline):
         return has_sampler or has_functions or may_run_python(self._root)
 
     def list_sources(self) -> list[Source]:
-        """See Pipeline."""
+        """Return the distinct sources of all workers' pipelines."""
         return list(dict.fromkeys(source for each in self._builders.values() for source in each.sources.values()))
 
     def _number_batch(self, first: int, epoch: int, seed: int) -> int:

@@ -398,7 +398,7 @@ class StartupClock:
         self._report = RankReport()
         self._cpu_seconds = 0.0
         self.progress_seconds = 0.0
-        """See `RankReport.progress_seconds`."""
+        """The seconds from the rank's launch to its latest startup progress."""
 
     def observe_report(self, report: RankReport, now: float) -> None:
         """Count a change of the reported progress. The first report shows that installation and imports are done."""

@@ -76,7 +76,7 @@ class IsolatedHost(Host):
         return clear(self._mark, self._folder)
 
     def strike(self, fault: str, others: list[str]) -> str:
-        """See RankHost.strike."""
+        """Inject a node fault from this process, or forward another fault to the team's host. Return an error or ""."""
         if not self._has_started():
             return "its rank has not started"
         if fault in NODE_FAULTS:
@@ -85,7 +85,7 @@ class IsolatedHost(Host):
         return ""
 
     def pass_notice(self) -> None:
-        """See RankHost.pass_notice."""
+        """Queue a preemption notice from a new thread, so that the caller never blocks."""
         threading.Thread(target=self._commands.put, args=(b"N",), name="notice", daemon=True).start()
 
     def _has_started(self) -> bool:

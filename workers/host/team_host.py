@@ -29,7 +29,7 @@ class ChannelOutbox(Outbox):
         self._sent = 0
 
     def add(self, records: tuple[Record, ...]) -> None:
-        """See Outbox.add."""
+        """Add the records, and immediately send all that have not been sent."""
         with self._sending:
             super().add(records)
             while (batch := self.after(self._sent)).records:

@@ -49,7 +49,7 @@ WEIGHT_TYPES = {"float32": 0, "bfloat16": 1, "uint16": 1, "float16": 2}
 FUNCTIONS = {"exp": 0, "sigmoid": 1, "softplus": 2}
 """The values of `Function` in rows.c."""
 CHAIN = 576
-"""See arithmetic.h."""
+"""The number of terms in one chain of additions. It must equal CHAIN in arithmetic.h."""
 MIN_THREAD_PRODUCTS = 1 << 23
 """Waking a thread takes longer than fewer multiplications."""
 THREAD_COLUMNS = 32

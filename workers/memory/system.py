@@ -23,7 +23,7 @@ def read_counters(path: Path) -> dict[str, int]:
 
 
 def parse_counters(text: bytes) -> dict[str, int]:
-    """See read_counters."""
+    """Return the sizes in the text of a file such as /proc/meminfo, in bytes."""
     return {name.decode(): 1024 * int(size) for name, size in re.findall(rb"(\w+):\s+(\d+) kB", text)}
 
 

@@ -28,17 +28,21 @@ def reconcile(generation: Generation) -> None:
     headers = _gather_states(generation, has_peers)
     if plan.restore is not None:
         headers = _agree_on_checkpoint(generation, has_peers, headers)
+    # This precedes the copy. A partition may have no replica that is ahead, and can then reach the latest step only by
+    # applying its own gradients.
     headers = _settle_step(generation, has_peers, headers)
     # A rank must know the pending saves before it gets the state, since it may outlive their holders.
     rank_state.checkpointing.resume_queue(headers, plan.generation, group.rank)
     applied = headers[group.rank].applied
     is_behind = any(header.applied > applied for header in headers)
+    # The copy overwrites tensors that a checkpoint in progress may still be reading.
     if is_behind:
         generation.fence()
     is_copied = len({header.applied for header in headers}) > 1
     communicator = _find_communicator(generation, is_behind) if is_copied else None
     extras = rank_state.export_extras()
     received = synchronize_state(state, group, generation.reduce, headers, extras, plan, communicator)
+    # This runs even if no rank was behind, because a failure may have interrupted a ZeRO-1 all-gather.
     generation.share_weights()
     if received is None:
         return
@@ -100,6 +104,7 @@ def create_step_sync(generation: Generation) -> ReplicaSync | None:
 def _gather_states(generation: Generation, has_peers: bool) -> tuple[Header, ...]:
     """All-gather the members' steps. The costly digest is included only if a peer holds the same state."""
     rank_state = generation.rank_state
+    # With -1, a joining rank is behind every holder, even one at step 0, and is never chosen as a source.
     applied = rank_state.state.step if rank_state.holds_state else -1
     digest = rank_state.state.digest() if has_peers and rank_state.holds_state else b""
     pending = rank_state.announce_saves()

@@ -297,11 +297,11 @@ class ScriptHook(Hook):
             self._rank_state.prepare_attachment = self._prepare_attachment
 
     def after_reduce(self, step: ReducedStep) -> None:
-        """See Hook.after_reduce."""
+        """Keep the step's records for `after_update`."""
         self._records = step.records
 
     def after_update(self) -> None:
-        """See Hook.after_update."""
+        """Store the means of the step's outputs in a ring buffer that is part of the training state."""
         state = self._rank_state.state
         means = self._script.split.compute_means(aggregate_metrics(self._records))
         state.arrays[HISTORY_KEY][state.step % HISTORY_STEPS] = means

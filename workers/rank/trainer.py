@@ -129,6 +129,8 @@ class Trainer:
         if model.supervisor is not None:
             hooks.append(SupervisionHook(self.generation, model.supervisor))
         hooks += [create(self.generation) for create in PROGRAM_HOOKS]
+        # The checkpointer comes last, so that a step's checkpoint includes what the other hooks have changed after the
+        # step, such as the early stopping state.
         return [*hooks, self._checkpointer]
 
     def run(self, serve_commands: Callable[[], None]) -> Outcome:
@@ -197,6 +199,8 @@ class Trainer:
         generation = self.generation
         began = time.monotonic()
         reconcile(generation)
+        # Set this only after the copy. If that is interrupted, a joining rank has a mix of old and new tensors, and
+        # must not be a source in the next generation.
         rank_state.holds_state = True
         rank_state.checkpointing.duplicates = generation.tensors.duplicates
         rank_state.digest_initial_weights(generation.tensors)
@@ -248,11 +252,15 @@ class Trainer:
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
 
         # All-gather the headers, and exchange the partial sums.
+        # The ranks of a replica share their micro-batches. Only one sends the records, or the loss weight that divides
+        # the gradients would be counted several times.
         own_records = computed.records if generation.groups.reports_loss else ()
         header = generation.make_header(own_records)
         header = rank_state.step_monitor.annotate_header(header, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
+        # A rank cannot report a step right after its update, because it may die as the only member that has applied it.
+        # These headers prove that all members have applied the previous step.
         generation.report_committed_steps(totals.headers)
         records = totals.records
         rank_state.step_monitor.begin(generation.tensors, totals.headers, records)
@@ -278,6 +286,8 @@ class Trainer:
         rank_state.page.enter(Activity.APPLY, rank_state.state.step)
         rank_state.update_weights(self.generation.plan)
         self.generation.share_weights()
+        # The step counts only once the ZeRO-1 all-gather has ended. If a peer is lost during it, `StepCommit.is_begun`
+        # keeps the next generation from updating this rank's shard a second time.
         rank_state.complete_step(self.generation.plan, records)
         self._synchronize_replicas()
         rank_state.page.enter(Activity.IDLE, rank_state.state.step)
@@ -320,6 +330,7 @@ class Trainer:
         rank_state = self.rank_state
         step = rank_state.state.step
         rank_state.conformance.flush(self.generation.group.poll)
+        # This is also a barrier: the conformance check may conclude only after all ranks have stored their recordings.
         peak_device_memory = self.generation.gather_peak_device_memory()
         if (why := find_missing_update(rank_state.step_monitor.history, step)) is not None:
             raise ProgramError(why)

@@ -70,7 +70,7 @@ class RolloutRunner:
         return {number: batch for number, batch in self._decoded.items() if batch is not None}
 
     def load(self, step: int, micro_batches: tuple[int, int]) -> Fetch:
-        """See RolloutSource.load."""
+        """Return a function that fetches these micro-batches' columns. Missing completions are decoded first."""
         assert self.assessment is not None
         assert self.assessment.step == step, "only the present step has rewards"
         numbers = self._list_batches(step, range(*micro_batches))
@@ -86,7 +86,7 @@ class RolloutRunner:
 
     @contextmanager
     def decoding_again(self) -> Iterator[None]:
-        """See RolloutSource.decoding_again."""
+        """Hide the cached completions within the context, so that `load` decodes them again."""
         kept = self._decoded
         self._decoded = {}
         try:

@@ -71,13 +71,13 @@ class KernelFunctions(Functions):
         self._kernels = kernels
 
     def exp(self, x: Array) -> Array:
-        """See Functions.exp."""
+        """Return the float32 exponentials, computed by Muster's CPU kernels."""
         result = np.empty(x.shape, np.float32)
         self._kernels.apply_function("exp", np.ascontiguousarray(x, np.float32), result)
         return result
 
     def log(self, x: Array) -> Array:
-        """See Functions.log."""
+        """Return the float64 logarithms, computed from a series."""
         return compute_log(x)
 
     def logsumexp(self, x: Array) -> Array:

@@ -10,10 +10,10 @@ class Listener(Protocol):
     """The receiver of these calls, implemented in training.py."""
 
     def resume(self, *cells: Any) -> int:
-        """See `resume`."""
+        """Restore the cells from the latest checkpoint, and return the number of completed steps."""
 
     def note(self, epoch: int, metrics: dict[str, float]) -> None:
-        """See `step`."""
+        """Report a completed step and its metrics, for `step`."""
 
 
 _listener: Listener | None = None

@@ -98,7 +98,7 @@ class CapturedStream(DiskFullTolerantStream):
     _rest = ""
 
     def write(self, text: str) -> int:
-        """See TextIOBase.write."""
+        """Write the text, and pass each completed line to the log parser."""
         *lines, rest = (self._rest + text).split("\n")
         # Drop what a progress bar has overwritten. A "\r" at the end may belong to the line ending, so it stays.
         frame_start = rest.rfind("\r", 0, -1) + 1

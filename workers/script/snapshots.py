@@ -48,7 +48,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     renamed: dict[str, str] | None = None
     """See `Cells.list_renamed`. Release 0.4.0 and earlier did not record it."""
     moved: dict[str, str] = {}
-    """See `Cells.list_moved`."""
+    """For each parameter that has got new memory in this call, the key of another that shares it, or ""."""
 
     def as_tensor(self) -> dict[str, Array]:
         """Return the snapshot in the form in which it is stored."""

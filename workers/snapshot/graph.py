@@ -21,7 +21,7 @@ from workers.snapshot.secret_references import SECRET_REFERENCES
 
 MAX_PATH_LENGTH = 200
 Reducer = Callable[[Any], Any]
-"""See `pickle.Pickler.reducer_override`."""
+"""Returns how to pickle an object, or NotImplemented for the default, as `Pickler.reducer_override` does."""
 
 
 @dataclass(frozen=True, slots=True)

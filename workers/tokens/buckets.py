@@ -57,7 +57,7 @@ class Bucket:
         return None
 
     def scan(self, key: str, enters: Callable[[str], bool]) -> list[Entry]:
-        """See Store.scan."""
+        """List the accepted subfolders concurrently, and omit the empty objects that stand for folders."""
         with self._request(key):
             objects, prefixes = list_children(self._client, self._config, self._timeouts, key)
         names = {prefix: prefix.rpartition("/")[2] for prefix in prefixes}

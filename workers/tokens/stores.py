@@ -80,7 +80,7 @@ class FileSystem:
     is_remote = False
 
     def stat(self, key: str) -> Entry | None:
-        """See Store.stat."""
+        """Return the regular file at this path, or None."""
         with _translate_errors(key):
             status = _read_status(f"/{key}")
         return _describe(key, status) if status and stat.S_ISREG(status.st_mode) else None
@@ -128,7 +128,7 @@ class FileSystem:
         return data
 
     def write(self, key: str, chunks: Iterable[bytes]) -> None:
-        """See Store.write."""
+        """Write a staging file beside the target, and rename it over the target."""
         path = Path("/", key)
         with _translate_errors(key), _expose_cause():
             FolderStorage(path.parent).replace(path.name, chunks)

@@ -89,7 +89,7 @@ class HcclProbe(Hook):
             _print_report(StartReport(self._work.host, os.environ[VISIBLE_VARIABLES["npu"]], self._work.hccl))
 
     def after_step(self) -> None:
-        """See Hook.after_step."""
+        """Report the step. Unless the job uses the host transport, also report a refusal and run any pending task."""
         transport = self._generation.transport
         step = self._report_step()
         if self._work.transport == "host":  # the job that the others are compared with

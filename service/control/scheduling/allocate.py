@@ -69,6 +69,7 @@ def allocate(
     ledger = rounds.ledger
     idle = problem.empty.copy()
     for claim in problem.claims:
+        # Exiting ranks count too. The ledger may have granted their capacity, but they still hold memory and devices.
         if occupied := claim.staying + claim.leaving:
             idle.take(claim.needs, occupied)
     plans = assign_nodes(ledger, idle, config.policy)
@@ -141,6 +142,7 @@ def _reserve_idle_nodes(plan: Assignment, idle: FreeCapacity, used: Counter[str]
     if len(nodes) == len(plan.new):
         return tuple(nodes)
     grant.hold = "release"
+    # The nodes stay reserved even if the job cannot start yet. Otherwise later jobs could take each one that frees up.
     return () if grant.claim.is_waiting else tuple(nodes)
 
 

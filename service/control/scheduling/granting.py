@@ -85,6 +85,7 @@ class Rounds:
     def run(self) -> None:
         """Grant ranks to all jobs."""
         self._enforce_limits()
+        # Decide which jobs the quotas cover before serving any request, since other teams must not preempt those jobs.
         covered = self._cover_minimums()
         self._victims = Victims(chain.from_iterable(self._queues.values()), self._guaranteed, self._approval.victims)
         self._serve_tier(covered, is_guaranteed=True)
@@ -92,6 +93,7 @@ class Rounds:
         for grant in chain.from_iterable(self._queues.values()):
             if not grant.claim.is_preemptible:
                 add_usage(self._unpreemptible, grant.claim.needs, len(grant.nodes) - grant.guaranteed)
+        # Teams share only what the quotas leave, which is known once the guaranteed tier has been served.
         self._fair_share = self._compute_fair_share()
         self._serve_tier(self._queues, is_guaranteed=False)
         for queue in self._queues.values():
@@ -188,6 +190,7 @@ class Rounds:
         while heap:
             _, index, request = heap[0]
             self._serve(request, is_guaranteed=is_guaranteed)
+            # The heap has one request per team. The next is ranked only now, since its share depends on this outcome.
             if (following := next(teams[index], None)) is None:
                 heappop(heap)
             else:
@@ -201,6 +204,7 @@ class Rounds:
         is_minimum = len(grant.nodes) < claim.min_ranks
         if count <= 0 or grant.suspension is not None:
             return
+        # This is not recorded as a refusal, because the job can still borrow in the next tier.
         if is_guaranteed and not fits_quota(grant.account.quota, grant.account.quota_used, claim.needs, count):
             return
         if claim.is_waiting and is_minimum:
@@ -268,6 +272,7 @@ class Rounds:
         victims = select_victims(request, self._victims, self.ledger.free)
         for victim in victims:
             grant = victim.grant
+            # A job that this pass has admitted is not running yet. It needs no suspension, and just keeps waiting.
             if victim.begin == 0 and not grant.claim.is_waiting:
                 self._suspend(grant, Reason.of(victim.cause))
                 self.suspensions.append(Suspension(request.grant.claim, ranks, grant.claim, request.is_guaranteed))

@@ -110,6 +110,8 @@ class Ledger:
         grant.scaling = scaling_of(claim, self.per_node[claim.needs])
         grant.nodes += claim.staying[: claim.min_ranks]
         grant.kept += range(len(grant.nodes))
+        # `free` loses only the minimum size, and `spare` all running ranks. The difference is the capacity that other
+        # jobs can get by shrinking this one.
         self.free.take(claim.needs, grant.nodes)
         self.spare.take(claim.needs, claim.staying)
         self._charge(grant, len(grant.nodes))
@@ -177,6 +179,7 @@ class Ledger:
         self.guarantee(grant, min(grant.guaranteed, ranks))
         self._charge(grant, ranks - len(grant.nodes))
         self._release(grant, ranks)
+        # A failed request rules out larger ones only while the free capacity does not grow.
         self._too_many.clear()
 
     def guarantee(self, grant: Grant, ranks: int) -> None:
@@ -188,6 +191,7 @@ class Ledger:
     def _release(self, grant: Grant, ranks: int) -> None:
         if revoked := grant.nodes[ranks:]:
             self.free.release(grant.claim.needs, revoked)
+            # Only new ranks return to `spare`. A running rank occupies its node even after its grant is revoked.
             if new := [node for node, index in zip(revoked, grant.kept[ranks:], strict=True) if index < 0]:
                 self.spare.release(grant.claim.needs, new)
             del grant.nodes[ranks:], grant.kept[ranks:]

@@ -116,6 +116,7 @@ def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> 
     trial = None
     chosen: list[Preemption] = []
     for candidate in _list_candidates(request, _select_groups(request, victims)):
+        # Release the ranks on a copy of the capacity. If the request never fits, no job may lose ranks for it.
         trial = trial or _Trial(request, free)
         trial.apply(candidate, RELEASE)
         chosen.append(candidate)
@@ -126,9 +127,12 @@ def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> 
 
 def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemption]:
     """Put back each preemption that the request does not need, starting with the most disruptive."""
+    # The request did not fit without the last preemption. An earlier one may be useless, for example if it has freed
+    # too little of a node to hold a rank.
     needed = [chosen[-1]]
     suspended = {chosen[-1].grant.claim.job} if chosen[-1].begin == 0 else set()
     for candidate in reversed(chosen[:-1]):
+        # A suspended job loses all its ranks, so its earlier shrink cannot be put back.
         if candidate.grant.claim.job not in suspended:
             trial.apply(candidate, RESTORE)
             if trial.fits():
@@ -151,6 +155,8 @@ def _list_candidates(request: Preemptor, eligible: Sequence[VictimGroup]) -> Ite
 
     def preempt(grant: Grant, begin: int, end: int) -> Iterator[Preemption]:
         lost = (end - begin) * grant.cost
+        # Include what the team loses to earlier candidates. Preemptions that are each fair could otherwise add up to
+        # push it below its fair share.
         if cause := _find_cause(request, grant, lost_by_team[grant.claim.team] + lost):
             lost_by_team[grant.claim.team] += lost
             shrunk.add(grant.claim.job)

@@ -66,7 +66,7 @@ class ContinuationStore(Repository):
 
 
 def load_continuation(connection: Connection, job: str) -> Continuation:
-    """See `ContinuationStore.load`."""
+    """Return where a job's next start continues. Raises NotFound for an unknown job."""
     row = connection.execute(JOB, {"of": job}).mappings().one_or_none()
     if row is None:
         raise NotFound(Reason.of("job_not_found", job=job))

@@ -37,7 +37,7 @@ _LOCK = threading.Lock()
 
 
 def parse_module(source: bytes) -> ast.Module:
-    """See `ast.parse`."""
+    """Call `ast.parse` under the module's lock."""
     with _LOCK:
         return ast.parse(source)
 
@@ -88,6 +88,6 @@ def _find_bound_names(tree: ast.Module) -> set[str]:
 
 
 def parse_literal(text: str) -> Any:
-    """See `ast.literal_eval`."""
+    """Call `ast.literal_eval` under the module's lock."""
     with _LOCK:
         return ast.literal_eval(text)

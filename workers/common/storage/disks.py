@@ -62,13 +62,13 @@ class DiskFullTolerantStream(io.TextIOWrapper):
     """The replaced stream, which log handlers may still use. It would close the shared buffer if it were freed."""
 
     def write(self, text: str) -> int:
-        """See TextIOBase.write."""
+        """Write the text, and ignore an OSError such as a full disk."""
         with contextlib.suppress(OSError):
             super().write(text)
         return len(text)
 
     def flush(self) -> None:
-        """See IOBase.flush."""
+        """Flush the stream, and ignore an OSError such as a full disk."""
         with contextlib.suppress(OSError):
             super().flush()
 

@@ -88,15 +88,15 @@ class FolderStorage:
         self._root = root.resolve()
 
     def put(self, key: str, data: bytes) -> bool:
-        """See Storage.put."""
+        """Store an object as `put_stream` does. In a folder, that already lets only one concurrent writer succeed."""
         return self.put_stream(key, [data])
 
     def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
-        """See Storage.put_stream."""
+        """Write and sync a hidden staging file, and publish it under the key. Return False if the key exists."""
         return self._write(key, lambda file: file.writelines(chunks), _publish)
 
     def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
-        """See Storage.replace."""
+        """Write and sync a hidden staging file, and rename it over the key's file."""
         self._write(key, lambda file: file.writelines(chunks), os.replace)
 
     def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:  # noqa: ARG002
@@ -216,7 +216,7 @@ class FolderStorage:
             raise StorageError(Reason.of("refused_read", key=key, why=error)) from error
 
     def list(self, prefix: str) -> list[str]:
-        """See Storage.list."""
+        """Return the sorted keys of the files below `prefix`, without hidden ones such as staging files."""
 
         def refuse(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
@@ -259,7 +259,7 @@ class FolderStorage:
             _remove_tree(self._path(parent) / name)
 
     def remove_staging(self, prefix: str) -> None:
-        """See Storage.remove_staging."""
+        """Delete the staging files that interrupted writes have left below `prefix`."""
         with self._deleting(prefix):
             for path in self._path(prefix).rglob(".*.staging"):
                 path.unlink(missing_ok=True)

@@ -139,7 +139,7 @@ class GatewayStorage:
         return bool(self._call("upload", key, chunks, size=int(size), overwrite=overwrite))
 
     def copy(self, source: str, target: str) -> None:
-        """See Storage.copy."""
+        """Have the gateway copy the object, so that its bytes do not cross the socket."""
         self._call("copy", target, source=source)
 
     def read(self, key: str) -> bytes | None:
@@ -153,13 +153,13 @@ class GatewayStorage:
         return None if data is None else bytes(data)
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
-        """See Storage.read_into."""
+        """Fill the buffer from the chunks of `read_stream`."""
         for chunk in self.read_stream(key, offset, len(buffer)):
             buffer[: len(chunk)] = chunk
             buffer = buffer[len(chunk) :]
 
     def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
-        """See Storage.read_stream."""
+        """Yield a byte range as it arrives, over a connection that stays open until the last chunk."""
         return self._stream(GatewayRequest("read_stream", key, offset=int(offset), size=int(size)))
 
     def size(self, key: str) -> int | None:
@@ -181,7 +181,7 @@ class GatewayStorage:
         self._call("delete", key)
 
     def scan(self, prefix: str) -> Iterator[StoredObject]:
-        """See Storage.scan."""
+        """Return the objects below `prefix`, which the gateway sends in one reply."""
         return map(StoredObject._make, self._call("scan", prefix))
 
     def delete_tree(self, prefix: str) -> None:

@@ -173,15 +173,15 @@ class RetryingFolder(FolderStorage):
         return self._retry(put) if isinstance(chunks, Sequence) else put()
 
     def copy(self, source: str, target: str) -> None:
-        """See Storage.copy."""
+        """Copy an object, and retry while the disk is unwritable."""
         self._retry(partial(super().copy, source, target))
 
     def delete(self, key: str) -> None:
-        """See Storage.delete."""
+        """Delete an object, and retry while the disk is unwritable."""
         self._retry(partial(super().delete, key))
 
     def delete_tree(self, prefix: str) -> None:
-        """See Storage.delete_tree."""
+        """Delete everything below `prefix`, and retry while the disk is unwritable."""
         self._retry(partial(super().delete_tree, prefix))
 
 
@@ -267,7 +267,7 @@ class RetryingStorage:
         self._retry(lambda: self._storage.delete(key))
 
     def scan(self, prefix: str) -> Iterator[StoredObject]:
-        """See Storage.scan."""
+        """Read the whole listing before returning it, so that a retry yields no object twice."""
         return iter(self._retry(lambda: [*self._storage.scan(prefix)]))
 
     def delete_tree(self, prefix: str) -> None:

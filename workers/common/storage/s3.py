@@ -144,7 +144,7 @@ class S3Storage:
         return self._put_chunks(_check_key(key), _copy_chunks(chunks), PART_BYTES) is not None
 
     def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
-        """See Storage.replace."""
+        """Overwrite the object unconditionally, in parts of PART_BYTES."""
         self._write_multipart(_check_key(key), _copy_chunks(chunks), PART_BYTES)
 
     def upload(self, key: str, chunks: Iterable[Chunk], size: int, *, overwrite: bool) -> bool:
@@ -257,7 +257,7 @@ class S3Storage:
             raise self._report_missing(source, size or 1) from None
 
     def read(self, key: str) -> bytes | None:
-        """See Storage.read."""
+        """Return the object from one GET request, or None if it is missing."""
         with suppress(FileNotFoundError), translate_errors(self.config, key):
             return bytes(read_body(self.config, key, obstore.get(self._client, _check_key(key))))
         return None
@@ -281,7 +281,7 @@ class S3Storage:
             fill(0)
 
     def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
-        """See Storage.read_stream."""
+        """Yield a byte range in pieces of RANGE_BYTES, which concurrent range requests fetch ahead."""
 
         def fetch(begin: int) -> memoryview:
             return self._read_range(key, offset + begin, min(RANGE_BYTES, size - begin))
@@ -305,12 +305,12 @@ class S3Storage:
         return StorageError(Reason.of("s3_no_range", url=f"{self.config.url}/{key}", size=size))
 
     def size(self, key: str) -> int | None:
-        """See Storage.size."""
+        """Return the object's size in bytes from a HEAD request, or None if it is missing."""
         found = self._read_headers(_check_key(key))
         return None if found is None else found.meta["size"]
 
     def digest(self, key: str) -> tuple[int, str] | None:
-        """See Storage.digest."""
+        """Download the object as a stream, and return its size and SHA-256, or None if it is missing."""
         if (size := self.size(key)) is None:
             return None
         total = hashlib.sha256()
@@ -319,7 +319,7 @@ class S3Storage:
         return size, total.hexdigest()
 
     def list(self, prefix: str) -> list[str]:
-        """See Storage.list."""
+        """Return the sorted keys below `prefix`, without those whose last part begins with a dot."""
         return sorted(item.key for item in self.scan(prefix) if not item.key.rpartition("/")[2].startswith("."))
 
     def scan(self, prefix: str) -> Iterator[StoredObject]:
@@ -335,7 +335,7 @@ class S3Storage:
             obstore.delete(self._client, _check_key(key))
 
     def delete_tree(self, prefix: str) -> None:
-        """See Storage.delete_tree."""
+        """Delete the objects below `prefix` in batches, and then list it again to confirm that they are gone."""
         objects = [*self.scan(_check_key(prefix))]
         keys = (item.key for item in objects)
         while batch := [*islice(keys, MAX_DELETE_KEYS)]:
@@ -353,7 +353,7 @@ class S3Storage:
                 raise StorageUnavailable(Reason.of("s3_delete_unconfirmed", url=f"{self.config.url}/{item.key}"))
 
     def remove_staging(self, prefix: str) -> None:
-        """See Storage.remove_staging."""
+        """Abort the incomplete multipart uploads below `prefix`."""
         abort_uploads(self.config, self._timeouts, prefix)
 
 

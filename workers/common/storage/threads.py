@@ -17,7 +17,7 @@ class DaemonExecutor(Executor):
     """Runs each task in a daemon thread of its own."""
 
     def submit(self, task: Callable[..., Result], /, *args: Any, **options: Any) -> Future[Result]:
-        """See Executor.submit."""
+        """Run the task on a new daemon thread, which cannot block the exit of the process."""
         future: Future[Result] = Future()
 
         def run() -> None:

@@ -103,7 +103,7 @@ class RehearsalPass(ForwardPass):
         """A digest of each call's arguments."""
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
-        """See ForwardPass.call_block."""
+        """Record a digest of the call's arguments, and return example outputs instead of running the block."""
         self.arguments[index] = digest_arrays([*map(view_tensor, tensors)]) + tree.encode()
         if index == self._last:
             raise StageEnd

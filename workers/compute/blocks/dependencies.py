@@ -49,7 +49,7 @@ class MarkingTape(Tape):
         self._is_followed = is_followed
 
     def expose(self, variable: Variable) -> Tensor:
-        """See Tape.expose."""
+        """Return the variable's tensor, and mark it with its origin if that is followed."""
         tensor = super().expose(variable)
         if variable.origin is not None and self._is_followed(variable.origin):
             self._flow.mark([tensor], frozenset([variable.origin]))
@@ -157,7 +157,7 @@ class DependencyPass(FollowedPass):
             self.stored = self.flow.find_origins(list_held_tensors(change.new for change in initial.find_changes()))
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
-        """See ForwardPass.call_block."""
+        """Record which earlier outputs the call needs, and return example outputs instead of running the block."""
         self.flow.may_branch |= read_generators() != self._generators
         required = self.flow.find_origins([*tensors, *self._list_assigned(index, block, tree)]) | self.flow.escaped
         self.needs.append(CallNeeds(block.path, required, self._find_captured(index, block, tensors, tree), self._live))

@@ -118,7 +118,7 @@ class BlockExecutor:
         return True
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Run a stage's forward pass, accumulate its buffer updates, and keep its tape for the backward pass."""
         batch.report(Activity.COMPUTE)
         self.model.transfer.flush()
         stage = self._create_pass(run, batch, received)
@@ -134,7 +134,7 @@ class BlockExecutor:
         return boundary
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run a stage's backward pass from the tape of its forward pass, and then drop the tape."""
         batch.report(Activity.COMPUTE)
         stage = self._in_flight[run, batch.key]
         with self.model.restoring_buffers(), self.tp_group.running_pass(("backward", run, _describe_batch(batch))):
@@ -156,7 +156,7 @@ class BlockExecutor:
         return np.array(read_scalars([item.array for item in stage.results]))
 
     def discard(self) -> None:
-        """See Executor.discard."""
+        """Drop the tapes of the micro-batches in flight."""
         while self._in_flight:
             self._in_flight.popitem()[1].tape.records.clear()  # recomputation makes reference cycles
         self.blocks.store.reattach(())
@@ -261,7 +261,7 @@ class StagePass(FollowedPass):
         return BackwardResult(None, loss, weight, numbers | dict(zip(arrays, further, strict=True)))
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
-        """See ForwardPass.call_block."""
+        """Compute a block of this stage. An earlier stage's block gives its outputs, and a later one's placeholders."""
         calls = self._stage.calls
         if calls is None:
             return self._compute_local(index, block, tensors, tree)

@@ -143,7 +143,7 @@ class ForwardPass:
         self._compiles = blocks.compiles
         """False within a block that runs as Python together with its children."""
         self._cast_cells: Mapping[int, str] = {}
-        """See ShardedExecutor.cast_cells."""
+        """For each cell with weights that are gathered in bfloat16, the name of one, by the cell's id."""
         self._is_patched = False
         self._is_intercepting = False
 

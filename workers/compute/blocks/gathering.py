@@ -72,14 +72,14 @@ class GatherBuffers:
             yield self._owners[name], value
 
     def describe_gradient(self, name: str) -> SlotFormat:
-        """See GatheredMemory.describe_gradient."""
+        """Return the gradient's shape and dtype: bfloat16 if the weight is gathered in it, and otherwise float32."""
         item = self._store.parameters[name]
         dtype = to_numpy_type(bfloat16 if name in self.cast else float32)
         return SlotFormat(tuple(item.shape), dtype)
 
     @contextmanager
     def keeping_values(self) -> Iterator[None]:
-        """See GatheredMemory.keeping_values."""
+        """Cast the weights that this rank sends in bfloat16 once, and keep the copies within the context."""
         own = (name for name in sorted(self.cast) if self._owners[name] == self._index)
         self._casts = {name: self._store.arrays[name].astype(to_numpy_type(bfloat16)) for name in own}
         try:

@@ -85,7 +85,7 @@ class ResidentValues:
         self._largest: Array | None = None
 
     def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
-        """See RepeatedValues.view."""
+        """Return a view of a region that repeats the tile. A larger region is allocated only if it does not fit."""
         size = offset + math.prod(shape) * np.dtype(dtype).itemsize
         if self._largest is None or self._largest.nbytes < size:
             self._largest = np.empty((size // TILE_BYTES + 2, TILE_BYTES), np.uint8)  # a spare tile for offsets

@@ -112,7 +112,7 @@ class Container:
         self._is_large = not is_exact and len(target) > MAX_ITEMS
 
     def find_changes(self) -> Sequence[Change]:
-        """See Watcher.find_changes."""
+        """Return a change if the container's items differ. Of a large container, only the length is compared."""
         old = self._items
         old_length = len(old) // 2 if isinstance(self.target, dict) else len(old)  # `old` has keys and values
         has_same_length = len(self.target) == old_length
@@ -142,7 +142,7 @@ class Contents:
         self._values = [values.copy() for values in self._read()]
 
     def find_changes(self) -> Sequence[Change]:
-        """See Watcher.find_changes."""
+        """Return a change for each array whose bytes differ from its saved copy."""
         return [
             Change("array", name, id(target), old, new.copy(), partial(_write_elements, target))
             for (name, target), old, new in zip(self._targets, self._values, self._read(), strict=True)

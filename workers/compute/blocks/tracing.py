@@ -388,7 +388,7 @@ class LossPass(ForwardPass):
         self._uploads = Uploads(frozenset(), {})
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
-        """See ForwardPass.call_block."""
+        """Compute a block, or reuse the outputs of an equivalent call if the block writes no state."""
         inputs = self.tape.cut(tensors)
         if not block.cells or block.writes_state:
             return self.compute(index, block, inputs, tree)

@@ -28,7 +28,7 @@ _cast = ops.Cast()
 
 
 def request_half_storage(parameters: Iterable[Any]) -> None:
-    """See Context.keep_stored_dtype."""
+    """Mark parameters to be kept in their stored 16-bit dtype. Implements `Context.keep_stored_dtype`."""
     for item in parameters:
         if not isinstance(item, Parameter):
             raise ProgramError(Reason.of("compact_type", type=type(item).__name__))

@@ -54,7 +54,7 @@ class Cuda(Accelerator):
     target = "GPU"
 
     def count(self) -> int:
-        """See Accelerator.count."""
+        """Return the number of visible GPUs. Raises ProgramError if there is none."""
         if not ms.device_context.gpu.is_available():
             raise ProgramError(Reason.all(self.find_faults()))
         try:
@@ -66,7 +66,7 @@ class Cuda(Accelerator):
         return count
 
     def enable_determinism(self) -> dict[str, str]:
-        """See Accelerator.enable_determinism."""
+        """Select deterministic cuBLAS and cuDNN algorithms, disable TF32, and return what the results depend on."""
         os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"  # read when the first cuBLAS handle is created
         ms.set_deterministic(True)
         gpu = ms.device_context.gpu
@@ -80,11 +80,11 @@ class Cuda(Accelerator):
         return {**read_versions(), "multiprocessors": str(self._read_properties().multi_processor_count)}
 
     def has_bf16_hardware(self) -> bool:
-        """See Device.has_bf16_hardware."""
+        """Return whether the GPU is of the Ampere generation or newer."""
         return int(self._read_properties().major) >= AMPERE
 
     def find_faults(self) -> list[str]:
-        """See Device.find_faults."""
+        """Return why MindSpore cannot use GPUs: missing libraries, or else the error of its GPU plugin."""
         if ms.device_context.gpu.is_available():
             return []
         missing = {code: [name for name in names if _is_missing(name)] for code, names in LIBRARIES.items()}

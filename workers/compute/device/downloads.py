@@ -65,12 +65,12 @@ class SideStream(CopyStream):
         self.buffer = create_pinned_buffer()
 
     def mark(self) -> Any:
-        """See CopyStream.mark."""
+        """Record an event on the compute stream, after all kernels launched so far."""
         LINK.settle()  # an abort of the compute stream would discard the event, and block this stream for good
         return _record_event(ms.runtime.current_stream())
 
     def copy(self, after: Any, value: DeviceArray, into: Array) -> Any:
-        """See CopyStream.copy."""
+        """Queue a download on the side stream behind the event `after`, and return the event of its end."""
         _EVENTS.append(after)  # a wait may have dropped it since `mark`
         self._stream.wait_event(after)
         with ms.runtime.StreamCtx(self._stream):
@@ -78,7 +78,7 @@ class SideStream(CopyStream):
         return _record_event(self._stream)
 
     def is_done(self, event: Any, *, waits: bool) -> bool:
-        """See CopyStream.is_done."""
+        """Return whether a copy has ended. It blocks if `waits` is set, or if too many events are kept."""
         if not waits and len(_EVENTS) <= MAX_KEPT_EVENTS:
             return bool(event.query())
         with LINK.awaiting():

@@ -34,7 +34,7 @@ class Cpu(Device):
         return numeric_cpu()["device"]
 
     def read_memory(self) -> int:
-        """See Device.read_memory."""
+        """Return the node's memory in bytes."""
         return read_node_memory()
 
     def has_bf16_hardware(self) -> bool:
@@ -53,5 +53,5 @@ class SimulatedAccelerator(Cpu):
         return {**super().configure(threads, pins_threads=pins_threads), "device": self.read_name()}
 
     def read_name(self) -> str:
-        """See Device.read_name."""
+        """Return a name that shows both the simulated kind of device and the real CPU."""
         return f"{self.kind.upper()} simulated on {super().read_name()}"

@@ -82,7 +82,7 @@ class Accelerator(Device):
         """Select deterministic kernels, and return the versions of the libraries that provide them."""
 
     def select(self) -> None:
-        """See Device.select."""
+        """Select the only visible device. Raises ProgramError if several are visible."""
         if (count := self.count()) > 1:
             variable = VISIBLE_VARIABLES[self.kind]
             values = {"count": count, "variable": variable, "value": repr(os.environ.get(variable))}
@@ -90,7 +90,7 @@ class Accelerator(Device):
         ms.set_device(self.target, 0)
 
     def configure(self, threads: int, *, pins_threads: bool = True) -> dict[str, str]:
-        """See Device.configure."""
+        """Enable deterministic kernels, set the thread count, and return the device's name and library versions."""
         versions = self.enable_determinism()
         set_thread_count(threads)
         entries = {"device": self.read_name(), **versions}
@@ -103,7 +103,7 @@ class Accelerator(Device):
         return f"{self.kind.upper()} {ms.hal.get_device_name(0, self.target)}"
 
     def read_memory(self) -> int:
-        """See Device.read_memory."""
+        """Return the device's total memory in bytes."""
         return int(self._read_properties().total_memory)
 
     def _read_properties(self) -> Any:

@@ -36,7 +36,7 @@ class Ascend(Accelerator):
     target = "Ascend"
 
     def count(self) -> int:
-        """See Accelerator.count."""
+        """Return the number of visible NPUs. Raises ProgramError if there is none, or if they cannot be counted."""
         ascend = ms.device_context.ascend
         try:
             count = int(ascend.device_count()) if ascend.is_available() else 0
@@ -47,7 +47,7 @@ class Ascend(Accelerator):
         return count
 
     def enable_determinism(self) -> dict[str, str]:
-        """See Accelerator.enable_determinism."""
+        """Enable deterministic kernels and kernel-by-kernel execution, and return the CANN version."""
         ms.set_deterministic(True)
         # Disable whole-graph execution (the 910A default), which may miss writes made by transfer.py between runs.
         ms.set_context(jit_config={"jit_level": "O0"})
@@ -58,7 +58,7 @@ class Ascend(Accelerator):
         return not npu_lacks_bf16(self.read_name())
 
     def find_faults(self) -> list[str]:
-        """See Device.find_faults."""
+        """Return why MindSpore cannot use NPUs: the error of its Ascend plugin, or else that of CANN's compiler."""
         if not ms.device_context.ascend.is_available():
             return [Reason.of("device_no_ascend_plugin", why=read_plugin_error("ascend"))]
         fault = compiler_fault()

@@ -87,7 +87,7 @@ class ZeroCopyTransfer:
         self.bind()
 
     def read(self, name: str) -> Array:
-        """See Transfer.read."""
+        """Return the array that aliases the parameter, without a copy."""
         return self.views[name]
 
     def get_value(self, name: str) -> Value:
@@ -97,23 +97,23 @@ class ZeroCopyTransfer:
     def exchanging(
         self, sent: Collection[str], received: Collection[str]
     ) -> AbstractContextManager[Mapping[str, Array]]:
-        """See Transfer.exchanging."""
+        """Yield the aliasing arrays, so that peers' data is received directly into the parameters."""
         return nullcontext(self.views)
 
     def free_staging(self) -> None:
-        """See Transfer.free_staging."""
+        """Do nothing: there are no staging buffers."""
 
     def flush(self) -> None:
-        """See Transfer.flush."""
+        """Do nothing: a write to a view has already changed the parameter."""
 
     def bind(self) -> None:
-        """See Transfer.bind."""
+        """Create arrays that alias the present memory of the parameters and the RNG keys."""
         for name, parameter in self._parameters.items():
             self.views[name] = parameter.asnumpy()
         self._key_views = [key.asnumpy() for key in self._keys]
 
     def detached(self) -> list[str]:
-        """See Transfer.detached."""
+        """Return the names of the parameters and RNG keys whose memory has moved since `bind`."""
         pairs = [(item, self.views[name]) for name, item in self._parameters.items()]
         pairs += zip(self._keys, self._key_views, strict=True)
         return [item.name for item, view in pairs if item.asnumpy().ctypes.data != view.ctypes.data]
@@ -124,7 +124,7 @@ class ZeroCopyTransfer:
             view[...] = key
 
     def inputs(self, arrays: Sequence[Array]) -> Inputs:
-        """See Transfer.inputs."""
+        """Wrap the arrays as tensors once. The returned function scales the arrays in place."""
         tensors = [wrap_array(array) for array in arrays]
 
         def scale(factor: np.float32) -> Sequence[Tensor]:
@@ -165,7 +165,7 @@ class HostCopies(LazyArrays):
         return self._lent[name] if name in self._lent else self._download(name, self._parameters[name])
 
     def describe(self, name: str) -> Readable:
-        """See LazyArrays.describe."""
+        """Return the tensor's lent host copy if it has one, and otherwise a handle that downloads it on demand."""
         if name in self._lent:
             return self._lent[name]
         tensor = self._parameters[name]
@@ -186,12 +186,12 @@ class HostCopies(LazyArrays):
         return digest_values({name: self.get_value(name) for name in names})
 
     def get_value(self, name: str) -> Any:
-        """See LazyArrays.get_value."""
+        """Upload the lent host copies, and return the tensor's device memory."""
         self.write_back()
         return view_tensor(self._parameters[name])
 
     def write(self, name: str, value: Value) -> None:
-        """See LazyArrays.write."""
+        """Overwrite the tensor on the device, and drop its host copy and its cached checksum."""
         self._lent.pop(name, None)
         self._checksums.pop(name, None)
         view_tensor(self._parameters[name])[...] = value
@@ -235,7 +235,7 @@ class CopyTransfer:
         return self.views.read(name)
 
     def get_value(self, name: str) -> Value:
-        """See Transfer.get_value."""
+        """Upload the pending changes, and return the parameter's device memory."""
         self.flush()
         return view_tensor(self._parameters[name])
 
@@ -255,18 +255,18 @@ class CopyTransfer:
         self._staging.clear()
 
     def flush(self) -> None:
-        """See Transfer.flush."""
+        """Upload the host copies that `views` has lent."""
         self.views.write_back()
 
     def bind(self) -> None:
         """See Transfer.bind. No array outlives a graph here."""
 
     def detached(self) -> list[str]:
-        """See Transfer.detached."""
+        """Return no names: the views are copies, which do not depend on a parameter's address."""
         return []
 
     def draw(self, keys: Sequence[np.int32]) -> None:
-        """See Transfer.draw."""
+        """Upload the RNG keys."""
         for parameter, key in zip(self._keys, keys, strict=True):
             write(parameter, np.full(parameter.shape, key))
 
@@ -275,7 +275,7 @@ class CopyTransfer:
         return partial(upload_scaled, arrays)
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
-        """See Transfer.run."""
+        """Upload the pending changes, and then run the graph."""
         self.flush()
         return run_graph(graph, tuple(inputs))
 

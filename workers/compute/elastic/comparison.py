@@ -89,7 +89,7 @@ class Agreement:
     outputs: Any
     """An example of what the cell returns."""
     full_size: int
-    """See `ScriptLoss`."""
+    """The element count by which a cell that averages its first output always divides, or 0 for other cells."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,7 +73,7 @@ class CellRules:
     likes: Sequence[Tensor]
     """An example of each output of the network."""
     samples: Sequence[Samples]
-    """See `list_samples`."""
+    """The samples of real updates, followed by those of trials."""
     usage: Usage
     workers: int
     communicates: bool
@@ -171,7 +171,7 @@ class UpdateSupervisor:
         """This rank's first step, and the scalars of the state before it."""
 
     def apply(self, run: Run, gradients: Sequence[Tensor], list_state: Callable[[], Mapping[str, Value]]) -> None:
-        """See Supervisor.apply."""
+        """Run the training cell's update with the reduced gradients, after any trials that are due."""
         self._run = run
         begin_trials = partial(self._begin_trials, gradients, list_state)
         if self.has_stopped:

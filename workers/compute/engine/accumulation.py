@@ -136,6 +136,8 @@ class GradientAccumulator:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot = self._pool.slots[name]
         node = next(node for node in self._nodes if micro_batch < node[1])
+        # A running total would compute ((0 + 1) + 2) + 3, whereas two ranks compute (0 + 1) + (2 + 3). So outside an
+        # accumulation group, a partial sum waits on the stack until its sibling in the tree is complete.
         merges = merges_after(node, micro_batch, self._group_size)
         write = _add_down if merges else _copy_to
         tops = [slot.view(flat) for flat in self._select_buffers(name, merges)]

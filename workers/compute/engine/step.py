@@ -330,12 +330,15 @@ class Step(PassRunner):
             model.update_loss_scale(overflows=True)
             self.update_metrics = {}
             return None
+        # The norm must be the whole model's. With its own norm, each partition would clip by a different factor, and
+        # the result would depend on the layout.
         clip_factor = compute_clip_factor(stats.squares, model.program.clip_norm, model.loss_scale)
         factor = clip_factor * np.float32(model.scale / model.loss_scale)
         model.update_loss_scale(overflows=False)
         return factor
 
     def _create_accumulator(self, step: int, micro_batches: tuple[int, int]) -> GradientAccumulator:
+        # The summation tree spans all of the step's micro-batches, so its shape does not depend on this rank's share.
         nodes = cover(self.sampling.occupied(step), *micro_batches)
         model = self.model
         if self._copy_stream is None:

@@ -49,7 +49,7 @@ class StageGraphs:
 
 
 class GraphExecutor:
-    """See Executor."""
+    """An Executor that runs each stage as compiled graphs. The gradient graph recomputes the forward pass."""
 
     def __init__(
         self, model: Model, make_graphs: Callable[[], Sequence[StageGraphs]], tp_group: TensorParallelGroup
@@ -75,11 +75,11 @@ class GraphExecutor:
         self._evaluated: set[tuple[object, ...]] = set()
 
     def needs_samples(self, run: int) -> bool:
-        """See Executor.needs_samples."""
+        """Return whether the stage is the first or the last one. The others read only their boundary."""
         return self.stages[run].stage.is_first or self.stages[run].stage.is_last
 
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
-        """See Executor.forward."""
+        """Keep the stage's inputs for the backward pass, and run its forward graph if it has one."""
         graphs = self.stages[run]
         inputs = select_inputs(graphs.stage, batch, received)
         self._inputs[run, batch.key] = inputs
@@ -89,7 +89,7 @@ class GraphExecutor:
             return _copy_output(self._run_training(graphs.forward, inputs, batch))
 
     def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
-        """See Executor.backward."""
+        """Run the gradient graph on the kept inputs, and accumulate its gradients and buffer updates."""
         graphs = self.stages[run]
         model = self.model
         inputs = self._inputs.pop((run, batch.key))
@@ -118,7 +118,7 @@ class GraphExecutor:
         return BackwardResult(boundary, loss * divisor / model.loss_scale, weight, metrics)
 
     def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
-        """See Executor.evaluate."""
+        """Run the evaluation graph, and return the stage's output or, on the last stage, the evaluation's sums."""
         graphs = self.stages[run]
         self.model.reseed(*batch.key)
         inputs = select_inputs(graphs.stage, batch, received)
@@ -148,7 +148,7 @@ class GraphExecutor:
         return is_whole and not has_own_weight and len(batch.arrays[0]) != batch.samples
 
     def discard(self) -> None:
-        """See Executor.discard."""
+        """Drop the kept inputs of the micro-batches in flight."""
         self._inputs.clear()
 
     def check_shared_generators(self) -> None:

@@ -172,14 +172,14 @@ OPERATORS = {
 
 
 def select_operator(selector: OperatorSelector, name: str) -> Operator:
-    """See Context.select_operator."""
+    """Return the named fused kernel if it passes the startup comparison, and otherwise its portable version."""
     if name not in OPERATORS:
         raise ProgramError(Reason.of("operator_unknown", name=repr(name), names=", ".join(OPERATORS)))
     return selector.select(OPERATORS[name])
 
 
 def select_rms_norm(selector: OperatorSelector, portable: Operator) -> Operator:
-    """See Context.select_rms_norm."""
+    """Return the fused RMSNorm if it matches `portable` within the float32 tolerance, and otherwise `portable`."""
     limit = TOLERANCES["fp32"]
     operator = FusedOperator("rms_norm", _normalize_in_float32, portable, _list_float32_norm_cases, tolerance=limit)
     return selector.select(operator)

@@ -79,7 +79,7 @@ class KeyGradient:
 
 
 class BlockwiseAttention(TiledOperator):
-    """See Context.BlockwiseAttention."""
+    """Causal attention in tiles, with memory linear in the sequence length. See Context.BlockwiseAttention."""
 
     def __init__(self, block_size: int, scale: float | None) -> None:
         super().__init__()

@@ -105,7 +105,7 @@ def _describe_attention(layout: str, size: int) -> FusedOperator:
 
 
 def select_decoding(selector: OperatorSelector, head_size: int, scale: float, cache_layout: str) -> DecodingOperators:
-    """See Context._select_decoding."""
+    """Return the operators with which a rollout decodes on Ascend, for this head size and cache layout."""
     attend = selector.select(_describe_attention(cache_layout, head_size))
     return DecodingOperators(partial(attend, cache_layout, head_size, scale), make_tensor)
 

@@ -139,7 +139,7 @@ class MaskedAttention(nn.Cell):  # type: ignore[misc]
 def create_packed_attention(
     selector: OperatorSelector, head_size: int, scale: float | None, window: int | None, max_length: int | None = None
 ) -> PackedAttention:
-    """See Context.PackedAttention."""
+    """Return the cell of `Context.PackedAttention`, which uses the fused kernel if the selector accepts it."""
     check_tile_size("head_size", head_size)
     if window is not None:
         check_tile_size("window", window)
@@ -150,7 +150,7 @@ def create_packed_attention(
 
 
 def create_attention(selector: OperatorSelector, block_size: int, scale: float | None) -> nn.Cell:
-    """See Context.BlockwiseAttention."""
+    """Return the cell of `Context.BlockwiseAttention`: fused if the selector accepts that, and otherwise portable."""
     portable = create_blockwise(block_size, scale)
     return MaskedAttention(portable, selector.dtype) if selector.accepts(MASKED_ATTENTION) else portable
 

@@ -50,7 +50,7 @@ BY_INNER_AXIS = 2
 
 
 class GroupedLinear(TiledOperator):
-    """See Context.GroupedLinear."""
+    """Projects each group of consecutive rows with its own weight, as experts do. See Context.GroupedLinear."""
 
     _reads_stored_weights = True
     _weight_rank = 2

@@ -38,7 +38,7 @@ class Routing:
 
 
 def select_routing(selector: OperatorSelector, top_k: int) -> Routing:
-    """See Context._select_routing."""
+    """Return the operators around stacked experts on Ascend. The fused permutation needs `top_k` <= MAX_TOP_K."""
     return Routing(top_k <= MAX_TOP_K and selector.accepts(PERMUTATION), selector.select(JOINED_SWIGLU))
 
 

@@ -36,7 +36,7 @@ _mul = ops.Mul()
 
 
 class AdamW(nn.Optimizer):  # type: ignore[misc]
-    """See Context.AdamW."""
+    """Adam with decoupled weight decay. `Context.AdamW` creates it, and documents the arguments."""
 
     def __init__(
         self,

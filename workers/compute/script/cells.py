@@ -58,7 +58,7 @@ class Cells:
         self.bindings.begin_call(dict(self._parameters()))
 
     def bind_graphs(self, signatures: Mapping[str, list[str]]) -> None:
-        """See `Bindings.bind_signatures`."""
+        """Bind the graphs with these signatures to the parameters' present memory, once the script compiles them."""
         self.bindings.bind_signatures(signatures)
 
     def _list_paths(self) -> Iterator[tuple[str, Parameter]]:

@@ -225,7 +225,7 @@ class Loop:
         self._training.leave(is_complete=True)
 
     def on_train_begin(self, context: Any) -> None:
-        """See Callback."""
+        """Begin the script's callbacks once per call. Raises _Reenter if the call resumes from a checkpoint."""
         if self._context is not None:
             context.__dict__ = vars(self._context)  # callbacks may hold the first context, and request a stop there
             return
@@ -243,7 +243,7 @@ class Loop:
             raise _Reenter(resumption)
 
     def on_train_epoch_begin(self, context: Any) -> None:
-        """See Callback."""
+        """Notify the script's callbacks, unless training resumes within this epoch."""
         if not self._is_inside_epoch:
             self._manager.on_train_epoch_begin(self._context)
 
@@ -254,7 +254,7 @@ class Loop:
         self._training.begin_step()
 
     def on_train_step_end(self, context: Any) -> None:
-        """See Callback."""
+        """Notify the script's callbacks, and then advance the data position and report the step."""
         # In sink mode, one callback stands for all batches of a sink.
         count = self._params.cur_step_num - self._last_step_number if self._is_sink else 1
         self._manager.on_train_step_end(self._context)
@@ -264,7 +264,7 @@ class Loop:
         self._training.end_step(self._place, self._steps, lambda: loss_of(self._params.net_outputs))
 
     def on_train_epoch_end(self, context: Any) -> None:
-        """See Callback."""
+        """Notify the script's callbacks, and move the data position to the start of the next epoch."""
         self._manager.on_train_epoch_end(self._context)
         self._place = Place(self._place.epoch + 1, 0, self._place.batches)
         self._is_inside_epoch = False

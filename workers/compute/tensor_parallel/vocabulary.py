@@ -140,7 +140,7 @@ def _number_rows(count: int) -> Tensor:
 
 
 class VocabEmbedding(nn.Cell):  # type: ignore[misc]
-    """See Context.VocabEmbedding."""
+    """An embedding whose table is partitioned by rows. It sums the lookups of all partitions."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class VocabEmbedding(nn.Cell):  # type: ignore[misc]
 
 
 class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
-    """See Context.VocabCrossEntropy."""
+    """The cross-entropy of an output layer that is partitioned by vocabulary. See Context.VocabCrossEntropy."""
 
     def __init__(  # noqa: PLR0913
         self,

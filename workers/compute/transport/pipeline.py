@@ -124,6 +124,8 @@ class Pipe(StageChannel):
             return
         self._wait_for_capacity(rank)
         index, values = (boundary.index, boundary.values) if isinstance(boundary, PackedTensors) else (None, [boundary])
+        # The device reads the tensors after this call returns. `_sending` keeps them alive until the acknowledgement,
+        # so that their memory is not reused.
         self._sending[rank].append(DirectTransfer(what, index, values, self._start(rank, values, is_sender=True)))
         header = DirectHeader(what, DIRECT, (), [(value.dtype.name, value.shape) for value in values], index)
         self._entered.post(rank, Outgoing(encode(header)))
@@ -131,6 +133,8 @@ class Pipe(StageChannel):
     def receive(self, rank: int, what: TransferId) -> Any:
         """Wait for a Boundary from a neighbour, and start to receive the next ones that it has announced."""
         arriving = self._arriving[rank]
+        # A direct transfer arrives in two phases. Reading its header starts it and adds it to `_arriving`. Then
+        # `_complete_receive` waits for the data and moves it to `_received`, where a host transfer goes at once.
         while not self._received[what] and all(each.what != what for each in arriving):
             self._receive_next(rank)
         # An exchange starts after the device's work so far, so only an earlier start overlaps with the coming pass.
@@ -152,6 +156,8 @@ class Pipe(StageChannel):
         return super()._count_unread(rank) + len(self._sending[rank])
 
     def _receive_next(self, rank: int) -> None:
+        # Acknowledge before blocking. The neighbour may send nothing more until it has these acknowledgements, in
+        # `drain` or at MAX_UNREAD, and both ranks would then wait forever.
         while self._arriving[rank]:
             self._complete_receive(rank)
         super()._receive_next(rank)
@@ -159,6 +165,7 @@ class Pipe(StageChannel):
     def _handle(self, rank: int, message: bytes) -> None:
         header = decode(ArrayHeader, message)
         if header == DIRECT_ACK:
+            # Acknowledgements come in the order of the sends, and prove that the receiver has started its side.
             self._sending[rank].popleft().wait()
         elif header.kind == DIRECT:
             contents = decode(DirectHeader, message)
@@ -174,6 +181,8 @@ class Pipe(StageChannel):
         if not parts[peer]:
             return None
         own = self._entered.rank
+        # Each direction has its own communicator, named (sender, receiver). Two neighbours may send at the same time,
+        # and would start these exchanges in opposite orders on a shared one.
         if is_sender:
             return self._transport.get_communicator((own, peer)).start(parts, {})
         return self._transport.get_communicator((peer, own)).start({}, parts)

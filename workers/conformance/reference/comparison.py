@@ -91,13 +91,17 @@ class PassComparison:
             if key in (LOSS, WEIGHT):
                 allowed[key] = tolerance.loss * size
             elif key[0] == "gradient":
+                # A gradient that is zero in exact arithmetic consists of rounding errors, and would fail any purely
+                # relative tolerance. The floor therefore scales with the largest gradient.
                 allowed[key] = tolerance.tensor * size + tolerance.floor * largest
             else:
+                # A buffer's tolerance follows its update. Relative to its whole value, a wrong update could pass.
                 update = norm(self._plain[key] - self._runner.sketch_unchanged(self._job, key))
                 allowed[key] = tolerance.tensor * update + 1e-5 * size
         return allowed
 
     def _list_differences(self, allowed: Mapping[Quantity, float]) -> list[Quantity]:
+        # Unlike `>`, `not <=` counts a NaN as a difference.
         return [key for key, limit in allowed.items() if not norm(self._job.values[key] - self._plain[key]) <= limit]
 
     def _measure_spread(self) -> dict[Quantity, float]:
@@ -125,8 +129,10 @@ class PassComparison:
             gap = self._plain[key] - job[key]
             directions[key[1]] = gap / np.abs(gap).max() * max(norm(weights) / weights.size**0.5, 0.01)
         own, plain = (sum(float(each[key] @ directions[key[1]]) for key in disputed) for each in (job, self._plain))
+        # Within a quarter of the gap between the two derivatives, a finite difference can confirm at most one side.
         margin = (plain - own) / 4
         error = LOSS_ERROR * norm(self._plain[LOSS])
+        # The loss's rounding error is divided by the step size, so too small a step could confirm a side by chance.
         sizes = [size for size in STEP_SIZES if error / size < margin]
         for size in sizes:
             ahead, behind = (self._compute_loss(directions, sign * size) for sign in (1, -1))

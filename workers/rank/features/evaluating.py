@@ -51,6 +51,7 @@ class Evaluator(Hook):
         rank_state = self._rank_state
         step = rank_state.state.step
         self.generate_deferred_completions()  # the last checkpoint must not pin those of earlier evaluations
+        # Mark the completions as pending before the step is saved, so that a failure or an outage only defers them.
         if rank_state.prompts is not None and step not in rank_state.pending_completions:
             rank_state.pending_completions += (step,)
         self.report_metrics()
@@ -81,6 +82,7 @@ class Evaluator(Hook):
         """Save this step. Return False if a storage outage defers its completions to the next evaluation."""
         rank_state = self._rank_state
         self._generation.barrier()
+        # At the end or at a rung, there may be no next evaluation to defer to, so the job waits for the storage.
         is_last = rank_state.is_done or rank_state.state.step >= rank_state.rung
         if is_last or not rank_state.storage.is_remote:
             self._checkpointer.save(Guarantee.DURABLE)
@@ -108,6 +110,8 @@ class Evaluator(Hook):
         rank_state = self._rank_state
         step = rank_state.state.step
         is_recovering = rank_state.step_monitor.is_recovering(step)
+        # A regroup can repeat this evaluation. `observe` ignores a step that it has counted, or a failure could make
+        # the job stop earlier than an uninterrupted run.
         observed = observe(rank_state.monitor, monitor, step, rank_state.evaluation, is_recovering=is_recovering)
         is_best = observed.is_best(step)
         rank_state.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
@@ -127,6 +131,7 @@ class Evaluator(Hook):
         rank_state.page.enter(Activity.SAVE, step)
         is_reader = self._generation.group.rank == 0  # one rank reads the storage for all
         is_missing = is_reader and find_best_step(rank_state.storage, rank_state.work.job) != step
+        # Ranks that read the storage at different times could disagree, and only some would join the save's barrier.
         return not self._generation.broadcast_flag(flag=is_missing)
 
 
@@ -165,6 +170,7 @@ class RungGate(Hook):
                 Record("rung", generation.plan.generation, step, "", float(rank_state.work.rung_divisor))
             )
         rank_state.channel.flush()
+        # The members must keep exchanging headers, because that is how they agree to leave for a newer plan.
         while True:  # until an exception ends the generation
             self._leave_if_planned(generation.gather_headers())
             self._serve_commands()
@@ -185,6 +191,8 @@ def _evaluate_dataset(generation: Generation) -> tuple[tuple[Header, ...], dict[
         records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches, store)
         rank_state.engine.end_exchanges()
     rank_state.engine.drop_metrics()
+    # Every member aggregates all records in the same order. Each decides on early stopping by itself, so a metric that
+    # differed by a rounding error could stop only some of them.
     headers = generation.gather_records(records)
     values = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     if evaluation.metrics:

@@ -51,6 +51,8 @@ NextAction = Continue | LeaveFor
 def decide_next_action(generation: int, headers: Sequence[Header]) -> NextAction:
     """Decide whether to continue after a step. All members see the same headers and so reach the same decision."""
     plans = {header.plan for header in headers}
+    # All members must name the same plan. If a rank left as soon as it had a newer one, its peers would take the closed
+    # connections for a failure.
     if len(plans) == 1 and min(plans) > generation:
         return LeaveFor(min(plans))
     return Continue(save=any(header.flag for header in headers))
@@ -78,8 +80,10 @@ def find_partial_step(headers: tuple[Header, ...]) -> int | None:
     Flags for older steps are ignored, since a rank that skipped generations may be stale.
     """
     newest = max(header.applied for header in headers)
+    # A member has updated its ZeRO-1 shard, but none has finished the all-gather and counted the step.
     if any(header.is_begun and header.applied == newest for header in headers):
         return newest
+    # A member has counted the step, while another still holds the reduced gradients for it.
     if any(header.is_summed and header.applied == newest - 1 for header in headers):
         return newest - 1
     return None
@@ -111,6 +115,8 @@ def find_start(headers: Sequence[Header], dp_group: Sequence[int] | None = None)
     digests differ.
     """
     dp_group = range(len(headers)) if dp_group is None else dp_group
+    # An update cannot be undone, so the highest step wins. The maximum is over all ranks, not only `dp_group`:
+    # partitions at different steps would form a model that an uninterrupted run never has.
     step = max(header.applied for header in headers)
     if step < 0:
         raise DivergenceError(Reason.of("refused_holders"))
@@ -118,6 +124,7 @@ def find_start(headers: Sequence[Header], dp_group: Sequence[int] | None = None)
     if not holders:
         raise DivergenceError(Reason.of("refused_part_lost", step=step))
     digests = {headers[rank].state for rank in holders}
+    # Replicas at one step must be bitwise identical. Choosing one of two states could spread a corrupted one.
     if len(digests) > 1:
         names = ", ".join(f"rank {rank}: {headers[rank].state.hex()[:12]}" for rank in holders)
         raise DivergenceError(Reason.of(Code.REFUSED_STATES, step=step, names=names))

@@ -81,6 +81,7 @@ def synchronize_state(  # noqa: PLR0913
     state_peers = find_groups(plan, group.rank).state_peers
     start = find_start(headers, state_peers)
     header = headers[group.rank]
+    # Test all members, not only `state_peers`. The all-gather below spans the generation, so all or none must return.
     if all(other.applied == start.step for other in headers):
         return None
     received = None

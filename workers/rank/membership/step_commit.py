@@ -52,6 +52,8 @@ class StepCommit:
         self, header: Header, reduce: Reduce, table: GradientTable, records: StepRecords, local: LocalStats
     ) -> None:
         """Wait until all members have their reduced gradients, and set `stats`."""
+        # Mark the step as pending before the exchange. A peer may get all headers and apply the step although the
+        # exchange fails on this rank, which must then complete the step in the next generation.
         self.records = records
         own = table.list_entries(local)
         share = StatsShare(
@@ -95,6 +97,7 @@ class StepCommit:
         step = find_partial_step(headers)
         if step is None or (source := find_stats_source(headers, step)) is None:
             return False
+        # A member with nothing to complete must still join this all-gather, or the others would wait for it.
         found = gather_bytes(reduce, headers[rank], encode(self._applied_stats) if rank == source else b"")
         if not self.records or step != applied:
             return False

@@ -62,7 +62,7 @@ class ConcatenatedStreams(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """See RawIOBase.readinto."""
+        """Decompress into the buffer, and return the byte count, or 0 at the end. Corrupt data raises OSError."""
         output = b""
         while not output and (data := self._read_input()) is not None:
             try:
@@ -132,7 +132,7 @@ class ZstdStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """See RawIOBase.readinto."""
+        """Decompress into the buffer, and return the byte count, or 0 at the end. A truncated frame raises EOFError."""
         output = ZstdBuffer(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
         while not output.position:
             has_input = self._input.position < self._input.size or self._refill()

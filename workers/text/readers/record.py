@@ -84,7 +84,7 @@ class Record(dict[str, Any]):
         self.is_packed = False
         """Whether the record is a row of token ids with several documents."""
         self.is_legacy = False
-        """See `TextOptions.is_legacy`."""
+        """Whether to read the records as release 0.6.0 did, so that a job of that release keeps its samples."""
         self.structs: dict[int, tuple[dict[str, Any], list[str]]] = {}
         """Each Parquet struct that had null fields, and their names, by its `id`."""
         self.removed_nulls: list[str] = []

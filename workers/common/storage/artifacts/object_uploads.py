@@ -25,11 +25,11 @@ class ObjectUploads:
         self._storage = storage
 
     def is_complete(self, digest: str) -> bool:
-        """See UploadStore.is_complete."""
+        """Return whether the upload's joined object exists."""
         return self._storage.size(data_key(digest)) is not None
 
     def fetch(self, digest: str, folder: Path, limit: int) -> Path | None:
-        """See UploadStore.fetch."""
+        """Download a complete upload into `folder`. Return None if it is missing or exceeds `limit` bytes."""
         size = self._storage.size(data_key(digest))
         if size is None or size > limit:
             return None
@@ -81,11 +81,11 @@ class ObjectUploads:
             raise StorageError(Reason.of("refused_read", key=data_key(digest), why=Reason.of("missing_piece")))
 
     def release(self, digest: str) -> None:
-        """See UploadStore.release."""
+        """Delete the upload's joined object."""
         self._storage.delete(data_key(digest))
 
     def remove_expired(self, before: datetime) -> None:
-        """See UploadStore.remove_expired."""
+        """Delete the chunks of each upload that has received none since `before`."""
         chunks = [(item.key.rpartition("/")[0], item.modified) for item in self._storage.scan("uploads")]
         active = {prefix for prefix, modified in chunks if modified >= before.timestamp()}
         for prefix in {prefix for prefix, _ in chunks} - active:

@@ -108,7 +108,7 @@ class FolderUploads:
         return self._storage.size(f"uploads/{digest}") or self._storage.size(data_key(digest)) or 0, True
 
     def append(self, digest: str, size: int, offset: int, chunk: bytes) -> None:
-        """See UploadStore.append."""
+        """Append a chunk to the partial file under a file lock. At `size` bytes, verify and publish the file."""
         path = self._pending / f"{digest}.partial"
         with _reporting_errors(digest):
             self._pending.mkdir(parents=True, exist_ok=True)
@@ -135,7 +135,7 @@ class FolderUploads:
             raise UploadRejected(Reason.of("upload_disk_full", size=needed, free=free))
 
     def retain(self, digest: str) -> None:
-        """See UploadStore.retain."""
+        """Move a complete upload to its data key, where it does not expire."""
         target = self._storage.place(data_key(digest))
         with _reporting_errors(digest):
             target.parent.mkdir(exist_ok=True)
@@ -151,7 +151,7 @@ class FolderUploads:
             self._storage.place(data_key(digest)).rename(self._pending / digest)
 
     def remove_expired(self, before: datetime) -> None:
-        """See UploadStore.remove_expired."""
+        """Delete the pending files whose modification time precedes `before`."""
         cutoff = before.timestamp()
         for path in list(self._pending.glob("*")):
             with suppress(FileNotFoundError):

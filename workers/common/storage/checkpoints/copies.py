@@ -60,7 +60,7 @@ class LocalCopy:
         return LocalCopy({name: self.specs[name] for name in names}, self.tensors)
 
     def read_chunks(self, name: str) -> Iterator[Array]:
-        """See StagedTensors.read_chunks."""
+        """Yield a tensor in chunks, from its copy in memory or in a temporary file."""
         tensor = self.tensors[name]
         size = self.specs[name].nbytes
         for begin in range(0, size, CHUNK_BYTES):
@@ -77,7 +77,7 @@ class LocalCopy:
         """Keep the tensor, because the save is repeated if another writer is lost."""
 
     def rewind(self) -> bool:
-        """See StagedTensors.rewind."""
+        """Return True: the copy keeps all tensors, so a write can always start again."""
         return True
 
     def close(self) -> None:

@@ -76,7 +76,7 @@ class LazySnapshot:
         self._can_spill = True
 
     def read_chunks(self, name: str) -> Iterator[Array]:
-        """See StagedTensors.read_chunks."""
+        """Yield a tensor in chunks, from memory or from the spill file. All chunks share one buffer."""
         size = self.specs[name].nbytes
         for begin in range(0, size, CHUNK_BYTES):
             chunk = self._chunk[: size - begin]
@@ -95,7 +95,7 @@ class LazySnapshot:
             self._written.add(name)
 
     def rewind(self) -> bool:
-        """See StagedTensors.rewind."""
+        """Mark all tensors as unwritten, and return whether all are still available."""
         with self._lock:
             self._written.clear()
             return len(self._flat) == len(self.specs)

@@ -24,7 +24,7 @@ class Convolution(Operation):
         self._earlier = np.minimum(positions, np.arange(positions.shape[1])).ravel()
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Add the taps in order of their lag, and apply SiLU. It saves the sums, and x if the weight is trained."""
         x = read(inputs[0])
         convolved, sums = allocate(x.shape, inputs[0])
         sums.fill(0)
@@ -36,7 +36,7 @@ class Convolution(Operation):
         return y, [convolved, inputs[0] if self.wanted[1] else None]
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Differentiate SiLU at the saved sums, and return the gradients of x and, if wanted, of the weight."""
         sums = read(saved[0])
         d_sums = np.empty_like(sums)
         d_x, memory = allocate(sums.shape, gradients[0])
@@ -73,13 +73,13 @@ class DeltaRule(Operation):
         self._states = states
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Run the delta rule, and save only its inputs."""
         outputs, memory = allocate(inputs[2].shape, inputs[0])
         self.kernels.run_delta_rule([*map(read, inputs)], memory, self._states)
         return outputs, inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradient of each input, computed from the saved inputs alone."""
         results, memories = zip(*(allocate(each.shape, each) for each in saved), strict=True)
         self.kernels.differentiate_delta_rule([*map(read, saved)], read(gradients[0]), memories)
         return results
@@ -93,13 +93,13 @@ class SplitHeads(Operation):
         self._size = size
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Copy each half of the heads into a tensor of its own."""
         x = read(inputs[0])
         halves = x.reshape(len(x), -1, 2, self._size)
         return tuple(copy_to_tensor(halves[:, :, half].reshape(len(x), -1)) for half in (0, 1)), ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Interleave the gradients of the two halves, head by head."""
         rows, width = gradients[0].shape
         d_x, memory = allocate((rows, 2 * width), gradients[0])
         for half, gradient in enumerate(gradients):

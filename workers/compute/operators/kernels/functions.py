@@ -19,14 +19,14 @@ class Elementwise(Operation):
         self._name = name
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Apply the function to each element, and save x."""
         x = read(inputs[0])
         y, memory = allocate(x.shape, inputs[0])
         self.kernels.apply_function(self._name, x, memory)
         return y, inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Multiply the gradient by the function's derivative at x."""
         x = read(saved[0])
         d_x, memory = allocate(x.shape, gradients[0])
         self.kernels.differentiate_function(self._name, x, read(gradients[0]), memory)
@@ -41,7 +41,7 @@ class Softmax(Operation):
         return self._compute(inputs[0])[0], inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Recompute the softmax y, and return y × (dy - sum(dy × y)) for each row."""
         d_x, memory = self._compute(saved[0])
         d_y = read(gradients[0])
         memory *= d_y - add_along(self.kernels, d_y * memory, 1)
@@ -63,12 +63,12 @@ class Resize(Operation):
         self._size = size
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Sum or repeat the axis, and note its original size."""
         self._input_size = inputs[0].shape[self._axis]
         return self._resize(inputs[0], self._size), ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Resize the gradient to the input's size: repeat it after a sum, and sum it after a repetition."""
         return [self._resize(gradients[0], self._input_size)]
 
     def _resize(self, x: Value, size: int) -> Value:

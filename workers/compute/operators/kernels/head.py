@@ -32,13 +32,13 @@ class Lookup(Operation):
         self._rows = rows.copy()
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Copy the selected rows, upcast to float32."""
         table = read(inputs[0])
         self._shape = table.shape
         return copy_to_tensor(_upcast_rows(table[self._rows])), ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Add each token's gradient to its row of the table, in token order within each micro-batch."""
         if not self.wanted[0]:
             return [None]
         d_rows = read(gradients[0])
@@ -104,7 +104,7 @@ class Logits(Operation):
         return result, [*saved, logits] if has_all_weights else saved
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradients of the hidden states and, if wanted, of the table. Ignored tokens get zeros."""
         [gradient] = gradients
         by_logsumexp, by_target = read(gradient)[self._tokens].T.copy()
         d_hidden, memory = allocate((len(gradient), self._table.shape[1]), gradient)
@@ -175,12 +175,12 @@ class LogSumExp(Operation):
     """Returns a column with the logsumexp of each row."""
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Return each row's logsumexp, and save its softmax, which is the derivative."""
         weights = copy_to_tensor(read(inputs[0]))
         return copy_to_tensor(self.kernels.softmax(read(weights))[0, :, None]), [weights]
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Multiply each row's saved softmax by that row's gradient."""
         [gradient] = gradients
         return [copy_to_tensor(read(saved[0]) * read(gradient))]
 
@@ -189,7 +189,7 @@ class Total(Operation):
     """Returns the correctly rounded sum of all elements. MindSpore's order of additions depends on the CPU."""
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Return the sum. In a joint pass, also record the sum of each micro-batch."""
         values = read(inputs[0])
         self._shape = values.shape
         if joint := self.joint:
@@ -197,7 +197,7 @@ class Total(Operation):
         return copy_to_tensor(np.array(_add_exactly(values))), ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Broadcast the gradient to the input's shape."""
         [gradient] = gradients
         return [copy_to_tensor(np.broadcast_to(read(gradient), self._shape))]
 

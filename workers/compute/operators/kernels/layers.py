@@ -22,14 +22,14 @@ class RMSNorm(Operation):
         self._eps = eps
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Divide each row by its root mean square, and multiply it by the weight. It saves only x."""
         x = read(inputs[0])
         y, memory = allocate(x.shape, inputs[0])
         self.kernels.rms_norm(x, read(self._weight), self._eps, memory)
         return y, inputs[:1]
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradients of x and, if wanted, of the weight, whose micro-batches are added in tree order."""
         [gradient] = gradients
         x = read(saved[0])
         d_x, memory = allocate(x.shape, gradient)
@@ -56,13 +56,13 @@ class ResidualNorm(RMSNorm):
     """Returns x beside its norm. The tape then need not add two gradients of x, which takes longer than the norm."""
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Return x without a copy, and its norm."""
         y, saved = super().forward(*inputs)
         x = inputs[0]
         return (share_memory(x) if is_tensor(x) else x, y), saved
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Add the residual's gradient in place to the norm's gradient of x."""
         d_x, d_weight = super().backward(gradients[1:], *saved)
         read(d_x)[...] += read(gradients[0])
         return d_x, d_weight
@@ -79,7 +79,7 @@ class Add(Operation):
         return total, ()
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Pass the gradient to both inputs, without a copy."""
         return gradients[0], gradients[0]
 
 
@@ -91,14 +91,14 @@ class Gate(Operation):
         self._factors = factors
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Multiply the values by the activation of the gate, and save both inputs."""
         gate, up = map(read, inputs)
         y, memory = allocate(gate.shape, inputs[0])
         self.kernels.gate(gate, up, self._factors, memory)
         return y, inputs
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradients of the gate and the values, from one kernel call."""
         [gradient] = gradients
         gate, up = map(read, saved)
         results, memories = zip(*(allocate(gate.shape, gradient) for _ in saved), strict=True)
@@ -155,12 +155,12 @@ class DocumentAttention(Operation):
         self._positions = np.arange(positions.size) - firsts.repeat(lengths)
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Apply RoPE to the queries and keys, and attend within each document. It saves no attention weights."""
         saved = *(self._heads.rotate(x, self._positions) for x in inputs[:2]), inputs[2]
         return self._heads.attend(saved, self._documents), saved
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Differentiate the attention, and apply the inverse rotation to the gradients of the queries and keys."""
         [gradient] = gradients
         heads = self._heads
         results, memories = zip(*(allocate(x.shape, gradient) for x in saved), strict=True)

@@ -39,7 +39,7 @@ class KernelOperators:
         return products.Linear(self.kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
 
     def project_groups(self, x: Value, weights: Sequence[Value], sizes: Sequence[int]) -> Value:
-        """See Context.GroupedLinear."""
+        """Project each group of consecutive rows of x with its own weight. `sizes` has the groups' row counts."""
         return products.GroupedProduct(self.kernels, weights, sizes).apply(x, *weights)
 
     def rms_norm(self, x: Value, weight: Value, eps: float) -> Value:
@@ -91,7 +91,7 @@ class KernelOperators:
         return Lookup(self.kernels, read(rows)).apply(table)
 
     def reduce(self, hidden: Tensor, table: Parameter, rows: Tensor, counted: Tensor) -> Sequence[Tensor]:
-        """See ChunkedLogits.reduce."""
+        """Return each token's logsumexp and its logit at `rows`. Both are zero for a token that is not counted."""
         labels = np.where(read(counted), read(rows), -1).ravel()
         columns = Logits(self.kernels, table, labels).apply(hidden, table)
         return columns[:, :1], columns[:, 1:]

@@ -87,7 +87,7 @@ class Linear(Operation):
         return tuple(outputs), saved
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradient of x, summed over the projections in order, and those of each projection's fields."""
         kernels = self.kernels
         x, *reduced = saved
         like = gradients[0]
@@ -157,12 +157,12 @@ class GroupedProduct(Operation):
         self._sizes = sizes
 
     def forward(self, *inputs: Value) -> tuple[Value, Sequence[Tensor]]:
-        """See Operation.forward."""
+        """Multiply each group of rows by its transposed weight. It saves x if a weight's gradient is wanted."""
         x = inputs[0]
         return self._multiply_groups(x, is_transposed=True), [x] if any(self.wanted[1:]) else []
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
-        """See Operation.backward."""
+        """Return the gradient of x, and that of each wanted weight from the rows of its group."""
         [gradient] = gradients
         results = [self._multiply_groups(gradient, is_transposed=False) if self.wanted[0] else None]
         d_y = read(gradient)
