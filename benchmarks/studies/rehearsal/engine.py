@@ -79,6 +79,7 @@ class SimulatedStep(Step):
         self.clock = Clock()
         self.expert_load = ExpertLoad()
         self.update_metrics = {}
+        self.warnings = []
         self.observe_update = None
         self._partition = partition
 
@@ -144,6 +145,7 @@ def _create_model(partition: Partition) -> Any:
         layout=partition.layout,
         reduced=reduced,
         hasher=GradientHasher(reduced, {}),
+        supervisor=None,
         buffers={slot.name: slot.kind for slot in partition.layout.slots},
         reduced_buffers={},
         tied=(),

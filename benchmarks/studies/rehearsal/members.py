@@ -107,6 +107,7 @@ class Member(threading.Thread):
                 is_done = run_generation(session, plan, self.listener, self.channel)
         except Exception:  # noqa: BLE001 - the benchmark raises it
             self.reading.error = traceback.format_exc()
+            sys.stderr.write(self.reading.error)  # its peers may wait for it, so that the phase never ends
         self.pause()
 
     def _create_session(self) -> Session:
