@@ -20,9 +20,13 @@ from tests.cann.worker import WorkerError
 
 def compare_cases(expected):
     """Return the error of each case that disagrees with the CPU, and the names of all launched kernels."""
+    import mindspore as ms
+
     from tests.cann.cases import CASES
     from tests.cann.comparisons import assert_close, evaluate
 
+    # With asynchronous launches, the cases around "layer norm" crash in about one of 20 new processes.
+    ms.runtime.launch_blocking()
     errors = {}
     with record() as trace:
         for name, case in CASES.items():
@@ -38,6 +42,7 @@ def test_every_kernel_runs_in_a_case_that_agrees_with_the_cpu(npu, tmp_path):
     saved = tmp_path / "expected"
     subprocess.run([sys.executable, "-m", "tests.cann.cases", saved], check=True, cwd=SOURCE)
     errors, launched = npu.call(compare_cases, pickle.loads(saved.read_bytes()))
+    npu.close()  # the other tests expect asynchronous launches
     assert errors == {}
     assert set(load_kernels()) - launched == set()
 
