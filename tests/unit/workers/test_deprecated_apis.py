@@ -18,27 +18,28 @@ from service.settings import ROOT
 pytestmark = pytest.mark.mindspore
 
 COMPUTE = "workers/compute"
+REFERENCE = "workers/conformance/script_reference"
 REMAINING = {
     "set_context get_context": (
         "nothing else sets graph mode or a script's target, or reads them and the call depth",
         f"{COMPUTE}/device/runtime.py {COMPUTE}/device/npu.py {COMPUTE}/device/interface.py "
         f"{COMPUTE}/script/device.py {COMPUTE}/optimizers/eager/search.py workers/tools/workload/script.py "
-        "docs/tutorial.md docs/tutorial.zh.md",
+        f"{COMPUTE}/internals/plain_loop.py docs/tutorial.md docs/tutorial.zh.md",
     ),
     "set_auto_parallel_context get_auto_parallel_context reset_auto_parallel_context": (
         "users' programs and scripts set this context; Muster resets or suspends it, and the doctor's script sets it",
         f"{COMPUTE}/device/runtime.py {COMPUTE}/script/compilations.py workers/tools/workload/script.py "
-        f"{COMPUTE}/elastic/world.py docs/tutorial.md docs/tutorial.zh.md",
+        f"{COMPUTE}/elastic/world.py {REFERENCE}/group.py docs/tutorial.md docs/tutorial.zh.md",
     ),
     "hal.get_device_name hal.get_device_properties": ("there is no successor", f"{COMPUTE}/device/interface.py"),
     "Tensor.assign_value": (
         "it rebinds a tensor's memory, whereas its successor `copy_` writes to it",
-        f"{COMPUTE}/blocks/memory.py {COMPUTE}/blocks/python_state.py {COMPUTE}/internals/deferral.py "
-        f"{COMPUTE}/optimizers/memory.py {COMPUTE}/script/objects.py {COMPUTE}/elastic/objects.py",
+        f"{COMPUTE}/blocks/memory.py {COMPUTE}/device/restoring.py {COMPUTE}/internals/deferral.py "
+        f"{COMPUTE}/optimizers/memory.py {COMPUTE}/elastic/objects.py {REFERENCE}/steps.py",
     ),
     "ops.assign ops.assign_add": (
         "they run within users' training cells, which order their own side effects with these operators",
-        f"{COMPUTE}/elastic/cells.py {COMPUTE}/elastic/world.py",
+        f"{COMPUTE}/elastic/cells.py {COMPUTE}/elastic/world.py {REFERENCE}/draws.py",
     ),
     "Tensor.init_data": (
         "nothing else runs a plain tensor's initializer in place; the method of Parameter is not marked",

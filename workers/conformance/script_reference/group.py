@@ -20,6 +20,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.compute.internals.communication import simulate_group
 from workers.numerics.state import Array
 
+cast = ops.Cast()
 Place = tuple[int, int, int, int]
 """A collective, the position and the size of one of its inputs, and how often a worker has passed these before."""
 FIRST = "first"
@@ -47,8 +48,8 @@ class Exchange(nn.Cell):  # type: ignore[misc]
 
     def exchange(self, position: int, value: Tensor) -> Tensor:
         """Return the result for one tensor. The operator supports neither scalars nor booleans."""
-        result = self.operator(Tensor([self.number, position], ms.int32), value.astype(ms.float32).reshape(-1))
-        return (result * self.factor).reshape(value.shape).astype(value.dtype)
+        result = self.operator(Tensor([self.number, position], ms.int32), cast(value, ms.float32).reshape(-1))
+        return cast((result * self.factor).reshape(value.shape), value.dtype)
 
     def construct(self, values: Any) -> Any:
         """Take a tensor or a tuple of tensors."""
@@ -155,7 +156,7 @@ def emulate_overflow_status() -> None:
 
 
 def _find_overflow(self: Any, status: Any, gradients: Any) -> Tensor:
-    flags = ops.addn([ops.logical_not(ops.isfinite(item).all()).astype(ms.float32) for item in gradients])
+    flags = ops.addn([cast(ops.logical_not(ops.isfinite(item).all()), ms.float32) for item in gradients])
     if self.is_distributed:
         flags = self.allreduce(flags)
     return flags > 0
