@@ -105,13 +105,16 @@ resize = ms.dataset.vision.Resize(2)
 
 class Samples:
     reads = 0
+    cache = [None] * 300
 
     def __len__(self):
         return len(table)
 
     def __getitem__(self, index):
         self.reads += 1
-        return table[index, :2], table[index, 2:]
+        if self.cache[index] is None:
+            self.cache[index] = table[index, :2], table[index, 2:]
+        return self.cache[index]
 
 
 def log(*values):

@@ -270,6 +270,35 @@ def test_the_checks_accept_a_source_without_a_schedule_and_leave_it_intact(funct
     assert [source[index] for index in range(ROWS)] == [Source(function)[index] for index in range(ROWS)]
 
 
+def convert_once(source, index):
+    if index not in source.cache:
+        source.visits[index] += 1
+        source.cache[index] = True
+    return source.visits[index]
+
+
+@pytest.mark.parametrize("copied_bytes", [0, 1 << 20])
+def test_a_row_that_is_converted_in_place_once_is_not_converted_again(copied_bytes, monkeypatch):
+    monkeypatch.setattr("workers.compute.elastic.data_state.MAX_COPIED_BYTES", copied_bytes)
+    source = Source(convert_once)
+    check(ds.GeneratorDataset(source, ["a"], shuffle=False))
+    assert [source[index] for index in range(ROWS)] == [index + 1 for index in range(ROWS)]
+
+
+def test_stored_rows_that_the_checks_cannot_restore_are_not_trained_on(monkeypatch):
+    monkeypatch.setattr("workers.compute.elastic.data_state.MAX_MEASURED_ROWS", ROWS - 1)
+    source = Source(convert_once)
+    source.visits = [0] * ROWS
+    with pytest.raises(ProgramError, match=pattern("elastic_data_state")):
+        check(ds.GeneratorDataset(source, ["a"], shuffle=False))
+
+
+def test_a_source_may_keep_an_npz_file_open(tmp_path):
+    np.savez(tmp_path / "rows.npz", rows=np.arange(ROWS))
+    with np.load(tmp_path / "rows.npz") as file:
+        check(ds.GeneratorDataset(Source(lambda source, index: file["rows"][index]), ["a"]))
+
+
 def test_a_counter_that_periodically_changes_a_setting_is_refused():
     """The message names either, since a trial of the counter may also hit the period."""
     with pytest.raises(ProgramError, match=r"source\.(calls|size)"):

@@ -54,7 +54,7 @@ class ObjectGraph:
         late: deque[tuple[str, Any]] = deque()
         while queue or late:
             path, item = (queue or late).popleft()
-            if not _is_constant(item) and _identity(item) not in self.paths:
+            if not _is_constant(item) and _identity(item) not in self.paths and _is_inspectable(item):
                 path = self._unique_path(path, item)
                 node = describe(item)
                 queue.extend(self._add(path, item, node))
@@ -229,6 +229,11 @@ def _identity(item: Any) -> Hashable:
 
 def _is_constant(item: Any) -> bool:
     return isinstance(item, ATOMS) or (type(item) is tuple and all(map(_is_constant, item)))
+
+
+def _is_inspectable(item: Any) -> bool:
+    """`isinstance` raises an error for a proxy that hides its class, such as the attribute `f` of an open .npz file."""
+    return hasattr(item, "__class__")
 
 
 def _list_children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:

@@ -23,7 +23,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.elastic.observers import is_observing_callback
 from workers.compute.elastic.readings import MISSING, Change, Reading, list_changes, read_baseline, read_objects
-from workers.compute.elastic.training_objects import describe_outline
+from workers.compute.elastic.training_objects import describe_outline, has_empty_slots, protecting_arrays
 from workers.compute.script.objects import describe_references
 from workers.data.feed import UNSEEDED, Feed, are_equal
 from workers.data.generated import GeneratedRows, name_code
@@ -40,6 +40,7 @@ from workers.snapshot.nodes import describe as describe_plainly
 GEOMETRIC_TRIALS = 12
 MAX_EVEN_TRIALS = 64
 MAX_ARRAY_BYTES = 1 << 20
+MAX_COPIED_BYTES = 64 << 20
 MAX_LIST_LENGTH = 10_000_000
 MAX_MEASURED_ROWS = 20_000
 CACHE_TRIAL_ROWS = 32
@@ -137,27 +138,48 @@ def _check_history(dataset: ScriptPipeline) -> None:
             _refuse(_name_changes(changes))
         raise ProgramError(UNSEEDED)
 
-    def differs_after(history: list[int], seed: int) -> bool:
+    def differs_after(history: list[int], seed: int) -> bool | None:
+        """Return None if the source writes to a protected array."""
         _restore(graph, read_baseline(graph))
         try:
             _read_batches(dataset, history, seed)
             return not are_equal(_read_batches(dataset, numbers, 0), expected)
-        except Exception:  # noqa: BLE001 - `_restore` cannot reopen a file, or reset an array
-            return True
+        except Exception as error:  # noqa: BLE001 - `_restore` cannot reopen a file, or reset an array
+            return None if "read-only" in str(error) else True
 
     if not changes:
         return
-    by_order = differs_after([0, *reversed(numbers)], 2)
-    by_seed = differs_after([*numbers, 0], 3)
-    is_inconclusive = differs_after([*numbers, 0], 0)  # it also refills the arrays as they were
+    with _preserving_arrays(graph):
+        by_order = differs_after([0, *reversed(numbers)], 2)
+        by_seed = differs_after([*numbers, 0], 3)
+        is_inconclusive = differs_after([*numbers, 0], 0) is not False
     _restore(graph, after)
     if is_inconclusive:
+        if not are_equal(_read_batches(dataset, numbers, 0), expected):  # the trials have changed stored rows
+            _refuse(_name_changes(changes))
         return
     cached = _name_changes(each for each in changes if not (_is_number(each.old) and _is_number(each.new)))
     if by_seed and cached:
         raise ProgramError(Reason.of("elastic_data_cache", names=abridge(cached)))
     if by_order or by_seed:
         _refuse(_name_changes(changes))
+
+
+@contextmanager
+def _preserving_arrays(graph: ObjectGraph) -> Iterator[None]:
+    """Undo the writes to small arrays, and prevent those to large ones.
+
+    A source may convert each row in place once. It would do so again after a trial has reset its list of these rows.
+    """
+    writable = (each for each in graph.objects.values() if isinstance(each, np.ndarray) and each.flags.writeable)
+    arrays = sorted(writable, key=lambda each: each.nbytes)
+    count = int(np.searchsorted(np.cumsum([each.nbytes for each in arrays]), MAX_COPIED_BYTES))
+    copies = [(each, each.copy()) for each in arrays[:count]]
+    with protecting_arrays(sorted(arrays[count:], key=lambda each: isinstance(each.base, np.ndarray))):
+        yield
+    for array, values in copies:
+        if array.flags.writeable and array.tobytes() != values.tobytes():
+            np.copyto(array, values)
 
 
 def _read_batches(dataset: ScriptPipeline, numbers: Iterable[int], seed: int) -> tuple[Array, ...]:
@@ -405,8 +427,7 @@ def _describe_caches(item: Any) -> Node:
         return Node((size,), describe_references(item).links)
     if not isinstance(item, list | dict | set):
         return describe_outline(item)
-    has_slots = isinstance(item, list) and any(each is None for each in item[:: len(item) // 16 + 1])
-    return describe_references(item) if has_slots or len(item) <= MAX_MEASURED_ROWS else Node()
+    return describe_references(item) if has_empty_slots(item) or len(item) <= MAX_MEASURED_ROWS else Node()
 
 
 def _describe_data(item: Any) -> Node:

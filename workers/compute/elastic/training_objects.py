@@ -85,7 +85,7 @@ class TrainingObjects:
             "train_network": training_loop.get_train_network(call.model),
             "dataset": call.arguments["train_dataset"],
         }
-        self._unused: ObjectGraph | None = ObjectGraph(self._roots, describe_outline)
+        self._unused: ObjectGraph | None = ObjectGraph(self._roots, _describe_unused)
         self._scratch: set[tuple[int, Any]] = set()
         """(Owner's id, member) of what may change: the callbacks' own keys, and what the training itself writes."""
         self._caches: set[int] = set()
@@ -121,6 +121,8 @@ class TrainingObjects:
         assert unused is not None, "a rank begins once"
         for change in list_changes(unused, read_baseline(unused), read_objects(unused)):
             self._note_cache(change)
+            if isinstance(change.owner, list) and has_empty_slots(change.old):  # a cache, which an evaluation fills too
+                self._scratch.add((id(change.owner), change.member))
             if isinstance(change.owner, nn.Cell) and not isinstance(change.new, nn.Cell):
                 self._initialized.add((id(change.owner), change.member))
 
@@ -137,7 +139,7 @@ class TrainingObjects:
             self._scratch.add((id(change.owner), change.member))
         changed: list[str] = []
         iterators = list_iterators()
-        with _protecting(self._never_compared if is_between_epochs else self._protected):
+        with protecting_arrays(self._never_compared if is_between_epochs else self._protected):
             yield changed
         if training_loop.get_train_network(self._model) is not self._roots["train_network"]:
             changed.append("model.train_network")
@@ -293,6 +295,15 @@ def describe_outline(item: Any) -> Node:
     return Node() if _is_bulk(item) else _describe_shared(item) or describe_references(item)
 
 
+def _describe_unused(item: Any) -> Node:
+    return describe_references(item) if has_empty_slots(item) else describe_outline(item)
+
+
+def has_empty_slots(item: Any) -> bool:
+    """Return whether this is a list with `None` among a sample of its elements."""
+    return isinstance(item, list) and any(each is None for each in item[:: len(item) // 16 + 1])
+
+
 def _describe_shared(item: Any) -> Node | None:
     """Return the node of a value that a script shares with the workers of its pipeline, such as the epoch."""
     if isinstance(item, GradientHooks):  # shared with MindSpore's native code
@@ -382,7 +393,8 @@ def _list_protected(training: Collection[Any], reached: list[Any]) -> list[Array
 
 
 @contextmanager
-def _protecting(arrays: list[Array]) -> Iterator[None]:
+def protecting_arrays(arrays: list[Array]) -> Iterator[None]:
+    """Make arrays read-only within the context. A base must precede its views."""
     writable = [array for array in arrays if array.flags.writeable and _find_base(array).flags.writeable]
     for array in writable:
         array.flags.writeable = False
