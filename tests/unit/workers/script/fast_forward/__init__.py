@@ -1,0 +1,1 @@
+"""Tests of `workers.script.fast_forward`."""
