@@ -52,7 +52,7 @@ from service.control.regroup.entering import promote_next_generation
 from service.control.regroup.transition import regroup
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job, is_refusal_over
-from service.control.scripts import reconcile_script
+from service.control.scripts import reconcile_script, restart_on_request
 from service.control.state.job import Generation, GenerationState, Job, Phase, Snapshot
 from service.control.state.membership import find_trained_ranks, forms_grid, get_last_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
@@ -185,7 +185,7 @@ def _launch_generation(draft: Draft, nodes: tuple[str, ...], secret: str) -> Non
 
 
 def _reconcile_launching(draft: Draft, offer: Offer) -> None:
-    if finish_or_cancel(draft):
+    if finish_or_cancel(draft) or restart_on_request(draft):
         return
     # Check this first: while the controller was down, the ranks may have trained and some may have died since.
     trained = find_trained_ranks(draft.live, draft.seen)

@@ -25,13 +25,14 @@ from service.control.scheduling.claims import Offer
 from service.control.state.membership import get_last_report
 from service.control.state.observation import Reporting
 from workers.common.messages.codes import Code
-from workers.common.messages.reason import Reason, in_ranks, is_repeat
+from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of
+from workers.common.wire.reports import RESTART
 
 
 def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     """End a script's generation on a failure, hang, eviction, pause or rescale."""
     reap_hosts(draft)
-    if mark_evictions(draft):
+    if restart_on_request(draft) or mark_evictions(draft):
         return
     _record_resume_step(draft)
     causes = find_causes(draft.live, draft.live.hosts, draft.seen) or _find_deadlock(draft)
@@ -50,6 +51,24 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
         plan_generation(draft, draft.live.hosts, secret, Reason.all(reasons), is_closing=True)
     else:
         report_missing_capacity(draft, draft.job.target - len(draft.live.hosts), offer)
+
+
+def restart_on_request(draft: Draft) -> bool:
+    """End the generation if a rank has given up its checkpoint. Return whether it has ended.
+
+    This is no failure, and neither are the errors that it causes in the other ranks. The ranks limit their requests.
+    """
+    failures = (report.rank.failure for report in draft.seen.reports(draft.live.hosts))
+    request = next((each for each in failures if each is not None and each.kind == RESTART), None)
+    if request is None or not draft.job.spec.is_plain_script:
+        return False
+    why = Reason.recognize(request.summary)
+    if kind_of(why) == Code.HEARD_RESUME_RERUNNING:
+        draft.emit("RERUN", why)
+        draft.snapshot = replace(draft.snapshot, is_resumable=False)  # a pause may be pending
+        why = Reason.of("script_restart_as_rerun")
+    end_stopped_generation(draft, why)
+    return True
 
 
 def _record_resume_step(draft: Draft) -> None:

@@ -1,9 +1,11 @@
 """Context of one run of a script between restarts: its job, rank, starting checkpoint and reports to the host."""
 
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import reduce
 from statistics import median
 from typing import TypeVar
 
@@ -39,6 +41,22 @@ class ResumeStatus(msgspec.Struct, frozen=True):
     is_sink: bool = False
 
 
+class Verdict(msgspec.Struct, frozen=True):
+    """What an attempt has found out about the job's checkpoints; see verdicts.py. An empty one only restarts."""
+
+    problem: str = ""
+    """Why the job is rerun from now on."""
+    is_left_alone: bool = False
+    """Whether the script resumes itself."""
+    hides_outputs: bool = False
+    """Whether a fast-forward hides the files that earlier attempts have created."""
+
+    def merge(self, later: "Verdict") -> "Verdict":
+        """Combine this verdict with a later one. The first problem stays."""
+        first = self if self.problem else later
+        return Verdict(first.problem, first.is_left_alone, self.hides_outputs or later.hides_outputs)
+
+
 @dataclass(slots=True)
 class Attempt:
     """One rank's part in one generation of a script."""
@@ -55,6 +73,8 @@ class Attempt:
     """Returns whether the script's own handler has received a preemption notice."""
     upload_files: Callable[[], None] = lambda: None
     """Uploads the node's changes to the working directory, unless that is in a shared folder."""
+    verdict: Verdict = field(init=False)
+    """The combined verdicts of earlier generations, and those that this rank has stored since."""
     step: int = field(init=False)
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
@@ -80,8 +100,25 @@ class Attempt:
     """What the latest RERUN event has said about the script's own checkpoints."""
 
     def __post_init__(self) -> None:
+        self.verdict = reduce(Verdict.merge, self.read_verdicts().values(), Verdict())
         self.step = 0 if self.reruns else self.start.step
         self.entered = self.step
+
+    @property
+    def verdicts_folder(self) -> str:
+        """The prefix of the job's verdicts, whose names are GENERATION-RANK."""
+        return f"{folder(self.work.job)}/resume/verdicts"
+
+    def read_verdicts(self) -> dict[int, Verdict]:
+        """Return the verdict of each earlier generation that has one, oldest first."""
+        verdicts: dict[int, Verdict] = {}
+        for key in sorted(self.storage.list(self.verdicts_folder)):
+            with contextlib.suppress(ValueError, msgspec.DecodeError):  # the attempt will find a damaged one again
+                generation = int(key.rpartition("/")[2].partition("-")[0])
+                if generation < self.plan.generation:
+                    verdict = msgspec.json.decode(self.storage.read(key) or b"", type=Verdict)
+                    verdicts[generation] = verdicts.get(generation, Verdict()).merge(verdict)
+        return verdicts
 
     @property
     def saved_resume(self) -> ResumeStatus:
@@ -104,7 +141,7 @@ class Attempt:
     @property
     def reruns(self) -> bool:
         """Whether it is known in advance that the starting checkpoint is not used."""
-        return self.work.resume == "script" or self.saved_resume.reruns
+        return self.work.resume == "script" or self.saved_resume.reruns or bool(self.verdict.problem)
 
     def announce(self, text: str, *, reruns: bool, is_stopping: bool = False) -> None:
         """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
@@ -194,6 +231,8 @@ class Attempt:
             step=self.step,
             applied=self.step,
         )
+        if self.verdict.problem:
+            self.announce(compact("heard_resume_left_alone", self.verdict.problem), reruns=True)
 
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""

@@ -39,7 +39,12 @@ class Resumer:
         self._files = files
         self._gather = gather
         self._ranks = len(attempt.plan.members)
-        self._earlier = msgspec.convert(attempt.start.head.get("trainings", ()), tuple[Place, ...])
+        self._is_fast_forward = bool(attempt.start.head.get("fast_forward"))
+        """Whether the checkpoint is an own loop's, which no training call may restore."""
+        trainings = () if self._is_fast_forward else attempt.start.head.get("trainings", ())
+        self._earlier = msgspec.convert(trainings, tuple[Place, ...])
+        self._verdict = attempt.verdict.problem
+        """Why an earlier generation has decided to rerun the job. All ranks have the same value."""
         self._state: PythonState | None = None
         self._inputs = ""
         self._has_first_weights = False
@@ -73,12 +78,13 @@ class Resumer:
         self._files.call = index
         self._state = None
         self.job_step = job_step
+        self.apply_verdict()
         if call.is_sink:
             self.problem = compact(Code.HEARD_RESUME_SINK)
             self.is_left_alone = True
         elif joined < self._ranks:
             self.problem = self.problem or compact("heard_resume_independent_ranks")
-        if self.wants_state:
+        if self.wants_state or self._verdict:  # the inputs also show whether the script repeats its first attempt
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
         if index == 0:
@@ -91,6 +97,15 @@ class Resumer:
         resumption = self._choose_resumption(index, call) if self._is_restoring else None
         self._is_restoring = resumption is not None and resumption.place.is_over
         return resumption
+
+    def apply_verdict(self) -> None:
+        """Rerun the script if an earlier generation has decided so.
+
+        Until it trains, `wants_state` stays true, so that it gets the seeds and file names of its first attempt.
+        """
+        if self._verdict:
+            self.problem = self._verdict
+            self.is_left_alone = True
 
     def _compare_first_weights(self) -> bool:
         """Return whether the script starts from its first attempt's weights, whichever files it has read."""
@@ -266,7 +281,7 @@ class Resumer:
         """Return whether the checkpoint belongs to a custom loop that starts after this number of training calls."""
         attempt = self._attempt
         is_here = len(self._earlier) == completed_calls and KEY not in attempt.start.tensors
-        if attempt.start.number <= 0 or attempt.reruns:
+        if attempt.start.number <= 0 or attempt.reruns or self._is_fast_forward:
             return False
         return is_here or not attempt.saved_resume.job
 
@@ -291,7 +306,7 @@ class Resumer:
         self._cells.write(tensors, moved)
 
     def _report_rerun(self, why: str) -> None:
-        self._attempt.announce(compact("heard_resume_rerunning", why), reruns=True)
+        self._attempt.announce(compact(Code.HEARD_RESUME_RERUNNING, why), reruns=True)
 
     def find_problem(self) -> str:
         """Return why a snapshot taken now could not be restored exactly. All ranks must call this at the same step."""

@@ -84,7 +84,7 @@ def write_completed(attempt: Attempt, snapshot: Snapshot, tensors: Mapping[str, 
 
 def find_newest(attempt: Attempt, call: int) -> Stored | None:
     """Return the newest intact snapshot of a call."""
-    running = _decode(checkpoint_tensors(attempt))
+    running = None if attempt.start.head.get("fast_forward") else _decode(checkpoint_tensors(attempt))
     if running is not None and running.snapshot.call != call:
         running = None
     candidates = filter(None, [_read_completed(attempt, call), running])

@@ -74,6 +74,8 @@ class Training:
         self._save_request = SaveRequest()
         self.is_under_way = False
         """Whether a stop request will be handled after the next step."""
+        self.on_takeover: Callable[[], None] = lambda: None
+        """Called first by each hook. It must not return while an own loop's checkpoint is being written."""
 
     @property
     def wants_state(self) -> bool:
@@ -87,6 +89,7 @@ class Training:
 
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
+        self.on_takeover()
         self._check_sharding(call)
         self._cells.add(*call.cells)
         self._attempt.has_hooks = True
@@ -132,6 +135,8 @@ class Training:
 
     def resume(self, *cells: Any) -> int:
         """Start a custom loop: restore the cells, and return the number of steps made so far."""
+        self.on_takeover()
+        self._resumer.apply_verdict()
         self._cells.add(*cells, are_networks=True)
         self._attempt.has_hooks = True
         if not self._reports and self._resumer.resumes_custom_loop(len(self._places)):
@@ -165,6 +170,7 @@ class Training:
 
     def note(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report a step of a custom loop. Raises Stopped if the job must stop."""
+        self.on_takeover()
         if self._call is None:
             self._attempt.announce_own_loop()  # without `resume`, nothing is saved
             self._advance(1, epoch, metrics)

@@ -24,6 +24,8 @@ OWN_RESUME_CODES = frozenset(
 """Parts of a decision which show that the script resumes itself."""
 UNHOOKED_CODES = frozenset({Code.HEARD_RESUME_OWN_LOOP, Code.HEARD_RESUME_REQUESTED})
 """Causes of a rerun with which no run starts from Muster's checkpoint."""
+PROOF_CODES = frozenset({Code.HEARD_RESUME_PROVED, Code.HEARD_RESUME_UNPROVED})
+"""Events about a past resume, which decide nothing about the next start."""
 PRINT_DELAY_FACTOR = 1.5
 PRINT_DELAY_STEPS = 16
 """A loop that prints at time intervals, as tqdm does, may print its first step this much later than in another run."""
@@ -162,6 +164,7 @@ def find_continuation(
     resumed = _continue_from_checkpoint(spec, reached_step, checkpoint)
     if not spec.is_plain_script:
         return resumed
+    decisions = [each for each in decisions if kind_of(each.text) not in PROOF_CODES]
     if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
         decisions = [each for each in decisions if Code.HEARD_RESUME_OWN_LOOP not in kinds_in(each.text)]
     rerun = _find_rerun(checkpoint, decisions)

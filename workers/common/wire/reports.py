@@ -17,6 +17,8 @@ from workers.common.wire.rollout_times import RolloutTimes
 Counts = dict[str, float]
 IN_STEPS = ("training", "evaluating", "saving")
 """The states of a rank within a generation. Its activity page is meaningful only in these."""
+RESTART = "restart"
+"""See `Failure.kind`."""
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -29,6 +31,7 @@ class Failure(msgspec.Struct, frozen=True):
     - 'step': an exception during a step.
     - 'storage': full or unavailable storage, or a node that cannot start ranks; retried.
     - 'rendezvous': a script's ranks could not form their process group; retried.
+    - 'restart': no fault; a script's rank asks for a new generation (workers/script/verdicts.py).
     - 'corruption': a failed audit; the job restarts from a state of at most `step`.
     - 'muster': an internal error; never retried.
     """

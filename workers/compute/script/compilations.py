@@ -25,7 +25,7 @@ from workers.compute.script.bindings import Bindings
 from workers.compute.script.cells import to_array
 from workers.compute.script.constants import ConstantTensors
 from workers.compute.script.objects import describe_references, reduce
-from workers.compute.script.rng import RandomOperators, changed_rngs, read_rngs, write_rngs
+from workers.compute.script.rng import RANDOM_OPERATORS, changed_rngs, read_rngs, write_rngs
 from workers.snapshot.graph import ObjectGraph
 from workers.snapshot.nodes import is_project_file
 
@@ -55,7 +55,7 @@ class Compiler:
 
     def __init__(self, bindings: Bindings) -> None:
         self.bindings = bindings
-        self.operators = RandomOperators()
+        self.operators = RANDOM_OPERATORS
         self.cache = GraphCache(self)
         self.log: CompilationLog | None = None
 

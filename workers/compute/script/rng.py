@@ -1,21 +1,40 @@
-"""The state of a script's global random number generators, and detection of its seeded random operators.
+"""The state of a script's global random number generators, and detection of its random operators.
 
-Such an operator is a primitive with a nonzero seed attribute. Its state is inside the kernel, and prevents an exact
-resume. An unseeded one gives other numbers in every run, so resuming loses nothing.
+A seeded operator is a primitive with a nonzero seed attribute. Its state is inside the kernel, and prevents an exact
+resume. An unseeded one gives other numbers in every run, so resuming loses nothing, but cannot be proved.
 """
 
 import contextlib
 import functools
 import inspect
+import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from mindspore import ops
 
+from workers.common.messages.codes import Code
+from workers.common.messages.compact import compact
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.script.objects import GLOBAL_RNGS
 from workers.snapshot import nodes
 
 SEED_ATTRIBUTES = frozenset({"seed", "seed0", "seed1", "seed2", "Seed0", "Seed1"})
+CONVERSION_PROBE = "__setattr_flag__"
+"""The compiler looks for this attribute when it adds a primitive to a graph, but not in a dead branch."""
+SEEDLESS = frozenset(
+    {
+        "Cauchy",
+        "Dropout2D",
+        "Dropout3D",
+        "LogNormalReverse",
+        "MultinomialWithReplacement",
+        "NonDeterministicInts",
+        "Randperm",
+        "RandpermV2",
+    }
+)
+"""Random primitives without a seed attribute. Those that take a seed as an input choose their own by default."""
 
 
 def read_rngs() -> dict[str, bytes]:
@@ -44,34 +63,54 @@ class RandomOperators:
         self._seeded = ""
         self.compiled: dict[str, str] = {}
         """The name of a seeded operator in each graph that has one, by the graph's cache key."""
-        self._kinds = {kind for kind in _subclasses(ops.Primitive) if _takes_seed(kind)}
+        self._unseeded = ""
+        self._compiled_unseeded: dict[str, str] = {}
+        self._kinds: set[type] = set()
+        self._random_kinds: set[type] = set()
 
     def install(self) -> None:
-        """Start recording."""
+        """Start recording, unless it has started."""
+        if self._kinds:
+            return
+        self._kinds = {kind for kind in _subclasses(ops.Primitive) if _takes_seed(kind)}
+        self._random_kinds = self._kinds | {kind for kind in _subclasses(ops.Primitive) if kind.__name__ in SEEDLESS}
         self._wrap(ops.Primitive, "__init__")
-        for kind in self._kinds:
+        for kind in self._random_kinds:
             self._wrap(kind, "__call__")
+            self._wrap(kind, "__getattr__")
 
     def _wrap(self, kind: type, name: str) -> None:
         original = getattr(kind, name)
 
         @functools.wraps(original)
         def recorded(primitive: Any, *args: Any, **kwargs: Any) -> Any:
-            if type(primitive) in self._kinds:
+            if type(primitive) in self._kinds and name != "__getattr__":
                 self.find_seeded()
                 self._latest = primitive  # examined later: a constructor sets the seeds after this call
+            if name == "__call__" or (name == "__getattr__" and args == (CONVERSION_PROBE,)):
+                self._record_run(primitive)
             return original(primitive, *args, **kwargs)
 
         setattr(kind, name, recorded)
+
+    def _record_run(self, primitive: Any) -> None:
+        attributes = vars(primitive)
+        has_seed = any(attributes.get(name) not in (None, 0, -1) for name in SEED_ATTRIBUTES)
+        if not has_seed and attributes.get("keep_prob") != 1:
+            self._unseeded = self._unseeded or type(primitive).__name__
 
     @contextlib.contextmanager
     def recording_graph(self, key: str) -> Iterator[None]:
         """Attribute the operators that the enclosed compilation creates to its graph."""
         earlier = self.find_seeded()
+        earlier_unseeded = self._unseeded
         self.reset()
         try:
             yield
         finally:
+            if self._unseeded:
+                self._compiled_unseeded[key] = self._unseeded
+            self._unseeded = earlier_unseeded or self._unseeded
             if name := self.find_seeded():
                 self.compiled[key] = name
             self._seeded = earlier or name
@@ -79,11 +118,17 @@ class RandomOperators:
     def record_use(self, key: str) -> None:
         """Record the operators of a graph, which may have been compiled before the last `reset`."""
         self._seeded = self._seeded or self.compiled.get(key, "")
+        self._unseeded = self._unseeded or self._compiled_unseeded.get(key, "")
 
     def reset(self) -> None:
         """Forget the operators used so far: a restarted script runs the code outside training calls again."""
         self._latest = None
         self._seeded = ""
+        self._unseeded = ""
+
+    def find_unseeded(self) -> str:
+        """Return the name of an unseeded random operator that has run, alone or in a compiled graph, or ""."""
+        return self._unseeded
 
     def find_seeded(self, reachable: Iterable[Any] = ()) -> str:
         """Return the name of a seeded operator that was recorded or is among `reachable`, or ""."""
@@ -91,6 +136,27 @@ class RandomOperators:
             if type(item) in self._kinds and any(vars(item).get(name) for name in SEED_ATTRIBUTES):
                 self._seeded = self._seeded or type(item).__name__
         return self._seeded
+
+
+RANDOM_OPERATORS = RandomOperators()
+
+
+def find_randomness() -> str:
+    """Return the compact reason why the steps give other results in every run, or ""."""
+    name = RANDOM_OPERATORS.find_unseeded()
+    return name and compact("heard_resume_unseeded", name)
+
+
+def find_rounding() -> str:
+    """Return the compact reason why the same step may round differently in another run.
+
+    There always is one: CPU kernels divide their work by timing (workers/compute/internals/thread_pools.py), and a
+    script on an accelerator may use them too.
+    """
+    is_deterministic = os.environ.get("HCCL_DETERMINISTIC") in ("true", "strict")  # `set_deterministic` sets it
+    return compact(
+        Code.HEARD_RESUME_ROUNDING if is_cpu_target() or is_deterministic else "heard_resume_device_rounding"
+    )
 
 
 def _subclasses(kind: Any) -> set[type]:

@@ -15,7 +15,7 @@ SAVED = LatestCheckpoint(40, at(10))
 
 def decision(code, why, seconds):
     text = compact(f"heard_resume_{code}", why and compact(f"heard_resume_{why}", "x"))
-    return ResumeDecision(code != "resumes", expand(text), at(seconds))
+    return ResumeDecision(code not in ("resumes", "proved", "unproved"), expand(text), at(seconds))
 
 
 RESUMES = decision("resumes", "", 1)
@@ -48,6 +48,9 @@ def with_own(base, code):
         (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [7, 3], (Source.BEGINNING, 0, None, None)),  # tqdm
         (None, [with_own(OWN_LOOP, "own_checkpoints_none")], [30, 30, 0], (Source.SCRIPT, None, True, None)),
         (SAVED, [OWN_LOOP, RESUMES], [0], (Source.CHECKPOINT, 40, True, 40)),  # it still loads its data
+        (SAVED, [decision("rerunning", "refuted", 20), RESUMES], [40, 0], (Source.BEGINNING, 0, None, None)),
+        (SAVED, [decision("proved", "", 5), DROPOUT], [0], (Source.BEGINNING, 0, None, 40)),
+        (SAVED, [decision("unproved", "unseeded", 20), RESUMES], [0], (Source.CHECKPOINT, 40, True, 40)),
         (SAVED, REFUSED_AT_RESTART, [0], (Source.BEGINNING, 0, None, None)),
         (LatestCheckpoint(5, at(22)), REFUSED_AT_RESTART, [0, 0], (Source.CHECKPOINT, 5, True, 5)),
     ],

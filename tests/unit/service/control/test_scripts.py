@@ -70,6 +70,17 @@ def test_one_lost_rank_restarts_all() -> None:
     assert decision.next is None
 
 
+@pytest.mark.parametrize("phase", [Phase.RUNNING, Phase.LAUNCHING])
+@pytest.mark.parametrize("reruns", [False, True])
+def test_a_requested_restart_is_no_failure_even_if_a_peer_fails_with_it(phase, reruns):
+    why = Reason.of("heard_resume_rerunning", why="x") if reruns else Reason.of("script_retry_hidden")
+    decision = turn(replace(running(), phase=phase), {1: failed(1, "user"), 2: failed(2, "restart", why)})
+    assert (decision.job.ending, decision.job.not_before) == (Phase.WAITING, None)
+    assert (decision.generation.outcome, [item.fault for item in decision.hosts if item.fault]) == ("RESCALE", [])
+    assert [event.text for event in decision.events if event.kind == "RERUN"] == [why] * reruns
+    assert has_code(decision.job.reason, "script_restart_as_rerun" if reruns else "script_retry_hidden")
+
+
 def test_a_placement_failure_does_not_count_toward_quarantine() -> None:
     """Rank 0 reports it, as a retried failure, whichever node is misplaced."""
     why = Reason.of("script_910a_counts", counts="2 + 1")

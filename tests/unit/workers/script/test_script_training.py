@@ -14,6 +14,7 @@ import pytest
 from tests.support.messages import pattern
 from tests.unit.workers.script.test_scripts import among
 from workers.common.errors import StorageError
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.folder import FolderStorage
@@ -132,7 +133,15 @@ class Channel:
 
 
 def training(
-    folder: Path, rank: int, ranks: int, gather: Any, cells: Cells, channel: Channel | None = None, every: int = 2
+    folder: Path,
+    rank: int,
+    ranks: int,
+    gather: Any,
+    cells: Cells,
+    channel: Channel | None = None,
+    every: int = 2,
+    generation: int = 1,
+    resume: Any = "auto",
 ) -> Training:
     members = tuple(Member(each, each + 1, f"a:{each}", each, each + 1) for each in range(ranks))
     work = Work(
@@ -153,12 +162,13 @@ def training(
         storage="",
         listen="",
         environment={},
+        resume=resume,
     )
     storage = FolderStorage(folder)
     place = folder / f"page-{rank}"
     attempt = Attempt(
         work,
-        Plan("j", 1, 1, members, "", None),
+        Plan("j", generation, 1, members, "", None),
         rank,
         cast(HostChannel, channel or Channel()),
         storage,
@@ -303,3 +313,16 @@ def test_custom_loop_ignores_a_checkpoint_taken_inside_model_train(tmp_path):
     train(tmp_path, 1, 2, [Cells(weight=5)])
     cells = Cells(weight=0)
     assert (training(tmp_path, 0, 1, None, cells).resume(), values([cells], "weight")) == (0, [0])
+
+
+@pytest.mark.parametrize("job", ["j", "source"])
+def test_no_hook_restores_the_checkpoint_of_an_own_loop(tmp_path, job):
+    head = {"fast_forward": True, "resume": {"job": job}, "trainings": [], "ranks": 1, "is_apart": False}
+    saver = Saver(FolderStorage(tmp_path), lambda save, number: None)
+    saver.begin(Save("j", 2, 0, 0, 1, head), Cells(weight=5).arrays)
+    saver.wait()
+    cells = Cells(weight=0)
+    takeovers = []
+    mine = training(tmp_path, 0, 1, lambda own: own[None], cells)
+    mine.on_takeover = lambda: takeovers.append(mine._attempt.has_hooks)
+    assert (mine.resume(), enter(mine), values([cells], "weight"), takeovers) == (0, None, [0], [False, True])
