@@ -47,6 +47,10 @@ def check_submission(
     checkpoint = _find_source_checkpoint(draft.fields.start_from, can_see, back)
     if not isinstance(checkpoint, Checkpoint):
         return None, [*errors, checkpoint]
+    if checkpoint.manifest["head"].get("fast_forward"):
+        source = draft.fields.start_from.job
+        text = Reason.of("resume_from_own_loop", job=source, step=checkpoint.step)
+        return None, [*errors, field_error("start_from.job", source, text)]
     return checkpoint, [*errors, *_check_sampling_matches(draft, checkpoint)]
 
 

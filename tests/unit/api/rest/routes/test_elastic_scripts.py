@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from service.admission.checkpoints import explain_ignored_start
@@ -21,6 +22,7 @@ from workers.common.local_spec import LocalRefused, checked
 from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
+from workers.common.storage.checkpoints.checkpoint import Save, Saver
 from workers.common.storage.checkpoints.lineage import Checkpoint
 from workers.common.wire.features import Feature
 
@@ -175,3 +177,13 @@ def test_a_request_that_stops_a_script_says_which_steps_are_lost(bench, muster, 
 )
 def test_a_clone_is_warned_of_a_checkpoint_that_it_cannot_use(status, warns):
     assert bool(explain_ignored_start(Checkpoint(1, 1, 40, {"head": {"resume": status}}))) == warns
+
+
+@pytest.mark.parametrize("is_fast_forward", [True, False])
+def test_no_other_job_starts_from_a_checkpoint_that_needs_a_fast_forward(bench, is_fast_forward):
+    source = start(bench, PLAIN)
+    saver = Saver(bench.storage, lambda *_: None)
+    saver.begin(Save(source, 4, 1, 0, 1, {"fast_forward": is_fast_forward, "trainings": []}), {"w": np.ones(2)})
+    saver.wait()
+    answer = bench.operator.post(f"/v1/jobs/{source}/clone", json={"start_from": {"job": source}})
+    assert (answer.is_success, list_codes(answer)) == (not is_fast_forward, ["resume_from_own_loop"] * is_fast_forward)
