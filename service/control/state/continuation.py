@@ -101,8 +101,8 @@ class Continuation:
     """Whether the script has not yet shown if Muster can resume it."""
     may_be_refused: bool = False
     """Whether the restarted script is rerun after all if it differs from the one that the checkpoint describes."""
-    may_rerun_on_growth: bool = False
-    """Whether more ranks may rerun the script: a single rank does not show if it creates a process group."""
+    rescale_warning: Reason = NOTHING
+    """Why another number of ranks, which the spec allows, may rerun the script."""
     why: Reason = NOTHING
     """The cause of a rerun."""
     remedy: Reason = NOTHING
@@ -124,8 +124,8 @@ class Continuation:
             start = Reason.of("unless_script_differs", start=start)
         elif self.is_script and self.source is not Source.SCRIPT:  # Muster does not see every save and load
             start = Reason.of("unless_own_checkpoint", start=start)
-        if self.may_rerun_on_growth:
-            start = Reason.all([start, Reason.of("growth_may_rerun")])
+        if self.rescale_warning:
+            start = Reason.all([start, self.rescale_warning])
         if self.why:
             start = Reason.of("rerun_because", start=start, why=self.why)
         return Reason.all([start, self.remedy]) if self.remedy else start
@@ -146,9 +146,7 @@ class Continuation:
         """Say what a training job loses if it saves and stops now, or return an empty message if it loses nothing."""
         if self.is_rerun:
             return Reason.of("after_stop", continuation=self.describe())
-        if self.may_rerun_on_growth:
-            return Reason.of("growth_may_rerun")
-        return Reason.of(Code.STOP_UNDECIDED) if self.is_undecided else NOTHING
+        return Reason.of(Code.STOP_UNDECIDED) if self.is_undecided else self.rescale_warning
 
 
 def find_continuation(
@@ -168,6 +166,9 @@ def find_continuation(
     if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
         decisions = [each for each in decisions if Code.HEARD_RESUME_OWN_LOOP not in kinds_in(each.text)]
     rerun = _find_rerun(checkpoint, decisions)
+    is_fast_forwarded = _is_fast_forwarded(decisions)
+    if is_fast_forwarded:  # no other job has the log
+        resumed = replace(resumed, clone_step=None)
     if rerun is None and spec.resume != "script":
         # With `resume: muster`, a script reports every cause of a rerun when it starts to train.
         is_undecided = not decisions and checkpoint is None and spec.resume == "auto"
@@ -175,12 +176,17 @@ def find_continuation(
         # A custom loop needs no group.
         is_custom_loop = bool(decisions) and kind_of(decisions[0].text) == Code.HEARD_RESUME_CUSTOM_LOOP
         may_grow_from_one = checkpoint is not None and checkpoint.ranks == 1 and spec.max_ranks > 1
+        warning = NOTHING
+        if is_fast_forwarded and spec.min_ranks < spec.max_ranks:
+            warning = Reason.of("rescale_reruns")
+        elif may_be_refused and may_grow_from_one and not is_custom_loop:  # one rank does not show if it has a group
+            warning = Reason.of("growth_may_rerun")
         return replace(
             resumed,
             is_script=True,
             is_undecided=is_undecided,
             may_be_refused=may_be_refused,
-            may_rerun_on_growth=may_be_refused and may_grow_from_one and not is_custom_loop,
+            rescale_warning=warning,
         )
     text = Reason.of(Code.HEARD_RESUME_REQUESTED) if rerun is None else rerun.text
     resumes_itself = _resumes_itself(spec, text, starts)
@@ -208,6 +214,12 @@ def _continue_from_checkpoint(spec: JobSpec, reached_step: int, checkpoint: Late
         return Continuation(Source.BEGINNING, 0, reached_step, keeps_progress=False)
     first = spec.start_from.step if isinstance(spec.start_from.step, int) else None  # this checkpoint has no row
     return Continuation(Source.CHECKPOINT, first, reached_step, keeps_progress=True, clone_step=first)
+
+
+def _is_fast_forwarded(decisions: Sequence[ResumeDecision]) -> bool:
+    """Return whether the latest usable checkpoint is that of an own loop, even if the script has been rerun since."""
+    latest = next((each for each in decisions if not each.reruns), None)
+    return latest is not None and Code.HEARD_RESUME_FAST_FORWARD in kinds_in(latest.text)
 
 
 def _find_rerun(checkpoint: LatestCheckpoint | None, decisions: Sequence[ResumeDecision]) -> ResumeDecision | None:

@@ -95,6 +95,7 @@ class Code(str, Enum):
     HEARD_NOTE_MEANT = "heard_note_meant"
     HEARD_NOTE_UNNAMED = "heard_note_unnamed"
     HEARD_RESUME_CUSTOM_LOOP = "heard_resume_custom_loop"
+    HEARD_RESUME_FAST_FORWARD = "heard_resume_fast_forward"
     HEARD_RESUME_OTHER_INPUTS = "heard_resume_other_inputs"
     HEARD_RESUME_OTHER_OUTPUT = "heard_resume_other_output"
     HEARD_RESUME_OTHER_REQUEST = "heard_resume_other_request"

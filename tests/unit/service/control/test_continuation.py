@@ -132,3 +132,18 @@ def test_growth_from_one_rank_may_rerun_a_script(savers, most, resume, warns):
     custom_loop = ResumeDecision(False, Reason.of("heard_resume_custom_loop"), at(1))
     assert not find_continuation(spec, 40, LatestCheckpoint(40, at(10), savers), [custom_loop]).describe_stop()
     assert ["growth_may_rerun" in kinds_in(text) for text in (found.describe(), found.describe_stop())] == [warns] * 2
+
+
+@pytest.mark.parametrize("resume", ["auto", "muster"])
+@pytest.mark.parametrize(("least", "most"), [(2, 2), (1, 2), (2, 4)])
+def test_only_the_same_job_and_rank_count_continue_an_own_loop(least, most, resume):
+    ranks = Ranks(initial=2, min=least, max=most)
+    spec = script().model_copy(update={"ranks": ranks, "resume": resume, "shards": None})
+    saved = LatestCheckpoint(40, at(10), 2)
+    decisions = [ResumeDecision(False, Reason.of("heard_resume_fast_forward"), at(1))]
+    proof = ResumeDecision(False, Reason.of("heard_resume_proved", step=41), at(20))
+    found = find_continuation(spec, 40, saved, [proof, *decisions])
+    assert (found.step, found.is_resumable, found.clone_step) == (40, True, None)
+    assert {"rescale_reruns" in kinds_in(text) for text in (found.describe(), found.describe_stop())} == {least < most}
+    assert find_continuation(spec, 40, saved, [DROPOUT, *decisions]).clone_step is None
+    assert find_continuation(spec, 40, saved, [RESUMES, *decisions]).clone_step == 40, "Model.train has taken over"
