@@ -35,6 +35,10 @@ class Handles:
         if self._upper.find_origin(Path("/proc/self/cwd").readlink()):
             os.chdir(Path.cwd())
 
+    def follow_from(self, sizes: dict[Path, int]) -> None:
+        """Set the bytes published of private files that were copied while a child process wrote them."""
+        self._followed |= sizes
+
     def follow_children(self) -> None:
         """Publish what child processes have appended to their open files."""
         for place, size in self._followed.items():

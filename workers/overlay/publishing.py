@@ -127,7 +127,7 @@ class _Publisher:
         old = read_status(target)
         is_regular = old is not None and stat.S_ISREG(old.st_mode) and stat.S_ISREG(new.st_mode)
         if old is None or not (is_regular and os.access(target, os.W_OK)) or self._journal.has(path, Event.REMOVED):
-            _replace_entry(source, target)
+            replace_entry(source, target)
             return
         if not self._journal.has(path, Event.TRUNCATED, Event.WRITTEN) and self._journal.has(path, Event.APPENDED):
             append_tail(source, self._journal.entries[Event.APPENDED][str(path)], target)
@@ -150,7 +150,8 @@ def append_tail(source: Path, offset: int, target: Path) -> int:
         return tail.tell()
 
 
-def _replace_entry(source: Path, target: Path) -> None:
+def replace_entry(source: Path, target: Path) -> None:
+    """Put a private file, link or pipe at a real path, atomically."""
     if target.is_dir() and not target.is_symlink():
         shutil.rmtree(target)
     target.parent.mkdir(parents=True, exist_ok=True)

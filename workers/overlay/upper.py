@@ -18,6 +18,8 @@ SHARED = "/.muster/shared"
 MERGED = stat.S_ISVTX | stat.S_IRWXU
 CLOSED = MERGED | stat.S_IXOTH
 """The mode of a merged folder that hides the real entries without a marker."""
+SHARING = MERGED | stat.S_IROTH
+"""The mode of a merged folder whose entries without a marker are shared."""
 
 
 def read_status(path: Path) -> os.stat_result | None:
@@ -84,6 +86,20 @@ class UpperLayer:
         """Put a marker at a path, unless this layer already decides it."""
         if place := self.reserve(path):
             place.symlink_to(marker)
+
+    def cover(self, path: Path) -> None:
+        """Keep the changes at and below a path private, although it lies in a shared folder."""
+        is_shared = False
+        for place in map(self.locate, reversed(path.parents)):
+            if read_marker(place) == SHARED or (is_shared and read_status(place) is None):
+                place.unlink(missing_ok=True)
+                place.mkdir()
+                place.chmod(SHARING)
+            if not is_merged(place):
+                return
+            is_shared = bool(place.stat().st_mode & stat.S_IROTH)
+        if is_shared:
+            self.mark(path, REAL)
 
     def share_file(self, path: Path) -> None:
         """Let all accesses reach a real file, also one that a marker or a private folder hides."""

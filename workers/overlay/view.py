@@ -60,7 +60,7 @@ class Overlay:
     def __init__(self, folder: Path, shared: Iterable[Path], parent: Path | None = None) -> None:
         self.folder = folder.resolve()
         self.upper = UpperLayer(self.folder / "upper")
-        self.shared = [path.resolve() for path in (*shared, *_list_library_folders())]
+        self.shared = [path.resolve() for path in (*shared, *list_library_folders())]
         self.folder.mkdir()
         self.upper.root.mkdir(MERGED)
         (self.folder / "journal").touch()
@@ -92,6 +92,11 @@ class Overlay:
     def leave(self) -> None:
         """Use the real files, also in child processes. See `publish_changes` for the private ones."""
         self._set_mode(Mode.OFF)
+
+    @property
+    def is_private(self) -> bool:
+        """Whether all changes are private. Unlike an attribute, this is current in a forked process too."""
+        return (self.folder / "mode").read_bytes()[0] == Mode.COPY_ON_WRITE
 
     def share_database(self, database: Path) -> None:
         """Use a real database, unless the view has a copy of it. Call it outside the view."""
@@ -212,7 +217,15 @@ def _load_library() -> ctypes.CDLL:
         raise UnfitNode(Reason.of("overlay_not_loaded", path=path, why=error)) from error
 
 
-def _list_library_folders() -> list[Path]:
+def accepts_view(program: str) -> bool:
+    """Return whether a child program would use the view, unlike a static, Go or setuid one. Raises UnfitNode."""
+    accepts = _load_library().overlay_accepts_preload
+    accepts.restype = ctypes.c_bool
+    return bool(accepts(os.fsencode(program)))
+
+
+def list_library_folders() -> list[Path]:
+    """Return the folders that every view shares."""
     names = (*map(os.path.expanduser, LIBRARY_FOLDERS), *(os.environ.get(name, "") for name in LIBRARY_VARIABLES))
     return [Path(name) for name in names if name.startswith("/")]
 

@@ -34,7 +34,13 @@ def open_workspace(attempt: Attempt) -> tuple[Path, FileTracker]:
     is_first = mirror.restore(Path(work.code), attempt.rank)
     files = FileTracker(mirror.files, mirror.resume, attempt.rank)
     mirror.untracked = files.suspended
-    attempt.upload_files = mirror.upload
+
+    def upload() -> None:
+        with files.view_lock:
+            if not files.is_private:  # the mirror would see private files, and the real ones do not change meanwhile
+                mirror.upload()
+
+    attempt.upload_files = upload
     if len(set(nodes)) > 1:
         note = Reason.of("workspace_per_node", nodes=len(set(nodes)))
         attempt.channel.update_report(notes=(*attempt.channel.report.notes, note))

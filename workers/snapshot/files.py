@@ -16,6 +16,7 @@ import json
 import os
 import re
 import shutil
+import stat
 import threading
 import uuid
 from collections import Counter, deque
@@ -51,6 +52,9 @@ class Version(msgspec.Struct, frozen=True):
     is_link: bool = False
     position: int | None = None
     """The offset of the script's stream, unless that is at the end."""
+    is_folder: bool = False
+    link_target: str = ""
+    """These two describe other entries than files, for an own loop. Their size is -1."""
 
 
 class FileTracker:
@@ -60,14 +64,17 @@ class FileTracker:
         self.workdir = workdir.resolve()
         self._workdir = f"{self.workdir}/"
         self.store = store.resolve()
+        self.rank = rank
         self._pid = os.getpid()
         self._journal = self.store / f"journal-{rank}"
         self.store.mkdir(parents=True, exist_ok=True)
         self._suffix = "/".join(["", *self._workdir.split("/")[-3:]])
         """The end of the working directory's path, /JOB/files/, which is the same on every node."""
-        self._own_entries = [(self._relocate(path), call, flag) for path, call, flag in _read_journal(self._journal)]
+        self._own_entries = [
+            (self.relocate_path(path), call, flag) for path, call, flag in _read_journal(self._journal)
+        ]
         journals = self.store.glob("journal-*")
-        earlier = {self._relocate(path) for journal in journals for path, _, _ in _read_journal(journal)}
+        earlier = {self.relocate_path(path) for journal in journals for path, _, _ in _read_journal(journal)}
         self._stale = {path: stamp for path in earlier if (stamp := read_stamp(path))}
         self.earlier_files = tuple(self._stale)
         """The files that earlier attempts wrote during or after a training call."""
@@ -88,14 +95,19 @@ class FileTracker:
         """The first renamed directory or new link, which a rollback cannot reproduce."""
         self.stale_read = ""
         """The first output of an earlier attempt that the script has read."""
+        self.is_private = False
+        """Whether the process is in a private view of the files, where its accesses do not concern the real ones."""
+        self.view_lock = threading.Lock()
+        """Held by a thread that needs the real files, to keep the process out of a view."""
 
-    def _relocate(self, path: str) -> str:
+    def relocate_path(self, path: str) -> str:
+        """Return the current path of a file that an earlier attempt has named."""
         _, suffix, name = path.partition(self._suffix)
         return self._workdir + name if suffix else path
 
     def relocate(self, versions: Iterable[Version]) -> tuple[Version, ...]:
         """Return the versions with their current paths. An earlier attempt may have had another working directory."""
-        return tuple(msgspec.structs.replace(version, path=self._relocate(version.path)) for version in versions)
+        return tuple(msgspec.structs.replace(version, path=self.relocate_path(version.path)) for version in versions)
 
     def names_other_workdir(self, state: bytes) -> bool:
         """Return whether pickled state has a path in an earlier attempt's working directory, which has moved since."""
@@ -111,7 +123,7 @@ class FileTracker:
         """Handle an audit event; see `sys.addaudithook`."""
         if event not in EVENTS:
             return
-        if os.getpid() != self._pid or self.is_suspended:
+        if os.getpid() != self._pid or self.is_suspended or self.is_private:
             return
         target = args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0]
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
@@ -154,6 +166,20 @@ class FileTracker:
             with self._journal.open("a") as journal:
                 journal.write("\n" + json.dumps([path, self.call, accumulates and not read_stamp(path)]))
 
+    def track(self, path: str, *, is_renamed: bool) -> None:
+        """Retain a file at the next capture, although no training call has written it."""
+        self._written[path] = is_renamed
+        self._dirty.add(path)
+
+    def claim(self, paths: Iterable[str]) -> None:
+        """Allow the rollback of files and folders that the job has created or emptied."""
+        self._destroyed.update(paths)
+
+    def untrack_all(self) -> None:
+        """Forget the files of `track`, which are inputs of the training call that follows."""
+        self._written.clear()
+        self._versions.clear()
+
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
         """Ignore this thread's file accesses within the context."""
@@ -184,7 +210,7 @@ class FileTracker:
                     if known is not None:
                         self._versions[path] = Version(path)
                 elif known is None or path in self._dirty or stamp != (known.size, known.mtime_ns):
-                    self._versions[path] = self._retain(path, stamp, is_renamed)
+                    self._versions[path] = self.retain(path, stamp, is_renamed)
             self._dirty.clear()
             self._prune(is_permanent)
         versions = self._versions.copy()
@@ -199,7 +225,8 @@ class FileTracker:
         writable = [each for each in (*streams, *hidden) if is_open(each) and each.writable()]
         return [(path, each) for each in writable if (path := self._resolve(_name_file(each)))]
 
-    def _retain(self, path: str, stamp: tuple[int, int], is_renamed: bool) -> Version:
+    def retain(self, path: str, stamp: tuple[int, int], is_renamed: bool) -> Version:
+        """Store a file's content. `is_renamed`: whether a hard link is enough, as nothing writes it in place."""
         name = uuid.uuid4().hex
         if is_renamed:
             with contextlib.suppress(OSError):  # another file system, or one without hard links
@@ -228,15 +255,16 @@ class FileTracker:
         """Return the name of a file that needs a rollback but has no intact version, or ""."""
         for version in versions:
             is_changed = version.size >= 0 and read_stamp(version.path) != (version.size, version.mtime_ns)
-            if is_changed and self._owns(version.path) and not self._is_retained(version):
+            if is_changed and self.owns(version.path) and not self.is_retained(version):
                 return version.path.removeprefix(self._workdir)
         return ""
 
-    def _owns(self, path: str) -> bool:
+    def owns(self, path: str) -> bool:
         """Return whether a file may be rolled back. Outside the working directory, other jobs may write to it."""
         return path.startswith(self._workdir) or not self._destroyed.isdisjoint([path, *map(str, Path(path).parents)])
 
-    def _is_retained(self, version: Version) -> bool:
+    def is_retained(self, version: Version) -> bool:
+        """Return whether the content of a version is intact in the store."""
         stamp = read_stamp(str(self.store / version.retained))
         if stamp is None:
             return False
@@ -268,7 +296,7 @@ class FileTracker:
             return
         self._written[version.path] = version.is_link
         self._permanent.add(version.retained)
-        if self._is_retained(version) and (self._owns(version.path) or not path.exists()):
+        if self.is_retained(version) and (self.owns(version.path) or not path.exists()):
             _put_back(self.store / version.retained, version)
         if read_stamp(version.path) == (version.size, version.mtime_ns):
             self._stale.pop(version.path, None)
@@ -319,6 +347,10 @@ def _put_back(source: Path, version: Version) -> None:
     path = Path(version.path)
     path.parent.mkdir(parents=True, exist_ok=True)
     if version.is_link:
+        if not source.stat().st_mode & stat.S_IRUSR:  # MindSpore makes a checkpoint write-only before it deletes it
+            source.chmod(stat.S_IRUSR)
+        if path.exists() and path.samefile(source):
+            return
         path.unlink(missing_ok=True)
         with contextlib.suppress(FileExistsError):  # another rank writes the same file
             os.link(source, path)

@@ -28,6 +28,8 @@ from workers.snapshot.saves import CHECKPOINT_SUFFIXES, MINDSPORE_SUFFIXES, Save
 KEPT_FOLDER = ".muster-kept"
 KEPT_SUFFIX = ".kept"
 """Hides a kept file from a script that searches its folder recursively, to load or delete checkpoints."""
+ROLLBACKS = "rollback-"
+"""The prefix of the folders in `KEPT_FOLDER` with the other results that the resume of an own loop has rolled back."""
 PASSING_RUNS = 2
 """A run that is killed during a save leaves a partial file, so one run's last save replaces no earlier one."""
 FILES_PER_SAVE = 16
@@ -134,7 +136,7 @@ class CheckpointKeeper:
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
-        if event not in EVENTS or getattr(self._thread, "is_busy", False):
+        if event not in EVENTS or self._files.is_private or getattr(self._thread, "is_busy", False):
             return
         if event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR):
             if self._resumable and not self._has_stepped and not self._files.is_suspended:
@@ -147,11 +149,13 @@ class CheckpointKeeper:
             if event in COMMAND_EVENTS:
                 self._link_all()
             elif event == "os.remove":
-                self._keep(_resolve(args[0], args[1]))
+                self._keep(resolve_target(args[0], args[1]))
             elif event == "os.rename":
-                self._observe_rename(_resolve(args[0], args[2]), _resolve(args[1], args[3]), is_script=is_script)
+                self._observe_rename(
+                    resolve_target(args[0], args[2]), resolve_target(args[1], args[3]), is_script=is_script
+                )
             else:
-                path = _resolve(args[0], follows_link=True)
+                path = resolve_target(args[0], follows_link=True)
                 self._keep(path, needs_copy=True)
                 if is_script:
                     self._record_save(path)
@@ -179,7 +183,7 @@ class CheckpointKeeper:
         if not isinstance(target, str | bytes | os.PathLike) or not os.fsdecode(target).endswith(CHECKPOINT_SUFFIXES):
             return
         with contextlib.suppress(OSError, ValueError):
-            path = _resolve(target, follows_link=True)
+            path = resolve_target(target, follows_link=True)
             save = self._resumable.get(path)
             if save is not None and (self.loaded is None or self.loaded.is_passed_by(save)):
                 self.loaded = save
@@ -262,7 +266,7 @@ class CheckpointKeeper:
 
     def observe_step(self) -> None:
         """Release the files that the run has passed. Call this after each step."""
-        if self._has_stepped and not self._ahead:
+        if (self._has_stepped and not self._ahead) or self._files.is_private:
             return
         with self._working(), contextlib.suppress(OSError):
             if not self._has_stepped:
@@ -282,6 +286,9 @@ class CheckpointKeeper:
             step = self._count_steps(is_in_step=self._progress.has_hooks)
             self._report_lost()
             self._drop([save for save in self._ahead if save.step <= step or self._is_duplicate(save)])
+            for folder in (self._workdir / KEPT_FOLDER).glob(f"{ROLLBACKS}*"):
+                shutil.rmtree(folder, ignore_errors=True)  # other ranks remove it too
+            (self._workdir / KEPT_FOLDER).rmdir()
 
     def _is_duplicate(self, save: SavedFile) -> bool:
         """Return whether the script has written a kept file again, as one that skips finished work does early."""
@@ -354,7 +361,7 @@ def _select_superseded(saves: Sequence[SavedFile]) -> list[SavedFile]:
     return [save for save in saves if count_passing_runs(save) >= PASSING_RUNS]
 
 
-def _resolve(target: Any, folder: int | None = None, *, follows_link: bool = False) -> str:
+def resolve_target(target: Any, folder: int | None = None, *, follows_link: bool = False) -> str:
     """Return the real path of an audit event's argument, which may be relative to a descriptor, or ""."""
     if not isinstance(target, str | bytes | os.PathLike):
         return ""

@@ -91,8 +91,9 @@ static int step_down(struct place *place) {
     struct stat upper;
     bool is_in_upper = place->is_merged || place->layer == PRIVATE;
     bool shows_real = place->layer != PRIVATE && !place->is_closed;
+    bool is_shared = place->is_sharing;
     place->has_private_parent = place->layer == PRIVATE && !place->is_merged;
-    place->is_merged = place->is_closed = place->has_marker = false;
+    place->is_merged = place->is_closed = place->is_sharing = place->has_marker = false;
     if (place->layer != SHARED) place->layer = REAL;
     if (is_in_upper && !sys_lstat(place->upper, &upper)) {
         bool is_link = S_ISLNK(upper.st_mode);
@@ -100,6 +101,7 @@ static int step_down(struct place *place) {
             // The real folder represents both, because `rm` and rmtree check that a folder's inode does not change.
             place->is_merged = true;
             place->is_closed = upper.st_mode & CLOSED_BIT;
+            place->is_sharing = upper.st_mode & SHARING_BIT;
             place->exists = true;
             if (!sys_lstat(place->path, &place->status) && S_ISDIR(place->status.st_mode)) return 0;
         } else if (is_link && has_target(place->upper, SHARED_MARKER)) {
@@ -117,6 +119,8 @@ static int step_down(struct place *place) {
             place->exists = place->is_redirected = true;
             return 0;
         }
+    } else if (is_shared) {
+        place->layer = SHARED;
     }
     place->exists = shows_real && !sys_lstat(place->path, &place->status);
     if (!shows_real) place->layer = PRIVATE;
@@ -169,7 +173,7 @@ static int walk(char *pending, bool follows, struct place *place, int *links) {
     strcpy(end, "/");
     place->layer = REAL;
     place->exists = place->is_merged = true;
-    place->is_closed = place->has_marker = place->has_private_parent = false;
+    place->is_closed = place->is_sharing = place->has_marker = place->has_private_parent = false;
     sys_lstat("/", &place->status);
     for (char *rest = pending; *(rest += strspn(rest, "/"));) {
         size_t length = strcspn(rest, "/");

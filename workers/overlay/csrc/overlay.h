@@ -22,6 +22,8 @@
 // A folder of the upper layer with this bit stands for a real one. With the second bit, it hides unmarked entries.
 #define MERGED_BIT S_ISVTX
 #define CLOSED_BIT S_IXOTH
+// With this bit, a merged folder's unmarked entries are shared.
+#define SHARING_BIT S_IROTH
 
 enum mode { OFF, COPY_ON_WRITE, WRITE_THROUGH };
 enum layer { REAL, PRIVATE, SHARED };
@@ -40,6 +42,7 @@ struct place {
     bool exists;
     bool is_merged;            // a folder that both layers have
     bool is_closed;
+    bool is_sharing;
     bool has_marker;
     bool has_private_parent;   // no real folder stands behind the parent
     bool is_redirected;        // the kernel would not reach the entry by the caller's path

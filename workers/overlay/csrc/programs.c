@@ -41,6 +41,8 @@ static bool accepts_preload(const char *actual) {
     return false;  // statically linked
 }
 
+PUBLIC bool overlay_accepts_preload(const char *program) { return accepts_preload(program); }
+
 // Let the view show a path's real entry, beside its private ones. With `is_deep`, do so for all below it too.
 // `upper` ends with `path`, and has room for more.
 static void expose_entry(char *upper, const char *path, bool is_deep) {
@@ -53,7 +55,7 @@ static void expose_entry(char *upper, const char *path, bool is_deep) {
     if (!S_ISDIR(status.st_mode)) return;
     bool was_private = !(status.st_mode & MERGED_BIT);
     if (was_private) sys_mkdir(path, status.st_mode & 0777);  // the program expects the script's new folder
-    if (!was_private && !is_deep) return;
+    if (!was_private && (!is_deep || status.st_mode & SHARING_BIT)) return;
     sys_chmod(upper, MERGED_BIT | S_IRWXU | (is_deep ? 0 : CLOSED_BIT));
     _Alignas(struct dirent64) char buffer[2048];
     struct listing batch = {buffer};
