@@ -18,7 +18,7 @@ SCRIPT_LINE = re.compile(r"train\.py, line \d+")
 class Verdict:
     seed: int
     outcome: str
-    """'agreed', 'refused' or 'wrong'."""
+    """'agreed', 'refused', 'rerun' or 'wrong'."""
     kind: str
     """What the job agreed with, the code of the refusal, or what is wrong."""
     details: str = ""

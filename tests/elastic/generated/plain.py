@@ -20,7 +20,8 @@ def prepare_folder(script, folder):
     """Write the script and an earlier run's file, and return the folder of the code."""
     code = folder / "code"
     code.mkdir(parents=True)
-    (code / "train.py").write_text(script.render())
+    for name, text in script.list_files().items():
+        (code / name).write_text(text)
     earlier = folder / ABSOLUTE / "worker_0"
     earlier.mkdir(parents=True)
     (earlier / "earlier.txt").write_text("from an earlier run\n")
@@ -29,10 +30,15 @@ def prepare_folder(script, folder):
 
 def run_plain(script, folder):
     """Return the Outputs of worker 0, with the mean over the workers for each number."""
+    return read_outputs(*run_workers(script, folder))
+
+
+def run_workers(script, folder):
+    """Return the folder of the run that has succeeded, and the logs of its workers."""
     if not script.is_sharded:
         code = prepare_folder(script, folder)
         run_python(["train.py", "--output", folder / ABSOLUTE], code)
-        return read_outputs(folder, [folder / "output.log"])
+        return folder, [folder / "output.log"]
     for attempt in range(1, msrun.TRIES):  # MCCL's first all-reduce occasionally times out
         try:
             return run_msrun(script, folder / f"attempt-{attempt}")
@@ -45,7 +51,7 @@ def run_msrun(script, folder):
     code = prepare_folder(script, folder)
     *command, _, _ = msrun.msrun_command(code / "train.py", 2, ["--output", folder / ABSOLUTE], folder, TIMEOUT)
     run_python(command, code)
-    return read_outputs(folder, [folder / "logs" / f"worker_{worker}.log" for worker in range(2)])
+    return folder, [folder / "logs" / f"worker_{worker}.log" for worker in range(2)]
 
 
 def run_python(arguments, code):

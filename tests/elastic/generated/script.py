@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from textwrap import dedent, indent
 
 BATCH_SIZE = 4
@@ -74,15 +74,22 @@ class Script:
         """Whether the guide promises the results of plain MindSpore."""
         return not any(holds(idiom.differs, self) for idiom in self.idioms)
 
-    def render(self):
-        names = ", ".join(idiom.name for idiom in self.idioms)
+    def list_files(self):
+        """Return the texts of the project's files by name."""
+        return {"train.py": self.render()}
+
+    def render_imports(self):
         imports = "".join(f"import {name}\n" for name in sorted(self.modules)) + IMPORTS
         if self.is_sharded:
             imports += "from mindspore.communication import get_group_size, get_rank, init\n"
+        return imports
+
+    def render(self):
+        names = ", ".join(idiom.name for idiom in self.idioms)
         body = "\n".join(self.statements).replace("\n#", "\n\n#")
         if self.has("main_function"):
             body = f'def main():\n{indent(body, "    ")}\n\n\nif __name__ == "__main__":\n    main()'
-        header = f'"""Seed {self.seed}: {names}."""\n\n{imports.strip()}'
+        header = f'"""Seed {self.seed}: {names}."""\n\n{self.render_imports().strip()}'
         return "\n\n\n".join([header, *self.definitions, body]) + "\n"
 
 
@@ -97,6 +104,8 @@ class Idiom:
     """Whether Muster may refuse a script that has it."""
     differs: Condition | bool = False
     """Whether the guide declares a difference from plain MindSpore, such as Muster's own random numbers."""
+    reruns: Condition | bool = False
+    """Whether Muster may rerun an own loop that has it, instead of resuming it."""
 
 
 def holds(condition, script):
@@ -128,6 +137,14 @@ class Slot:
             return write
 
         return register
+
+    def copy(self, **weights):
+        """Return a slot with the same idioms, some of which have other weights. A weight of 0 removes an idiom."""
+        assert weights.keys() <= {idiom.name for idiom in self.idioms}
+        slot = Slot(self.name, self.opening, self.counts)
+        idioms = (replace(idiom, weight=weights.get(idiom.name, idiom.weight)) for idiom in self.idioms)
+        slot.idioms = [idiom for idiom in idioms if idiom.weight]
+        return slot
 
     def fill(self, script):
         script.rng.seed(f"{script.seed} {self.name}")
