@@ -9,7 +9,7 @@ import threading
 
 import msgspec
 
-from workers.compute.script import objects
+from workers.compute.script import cells, objects
 from workers.compute.script.aliases import CallObjects
 from workers.compute.script.cells import Cells
 from workers.compute.script.state import CallState
@@ -38,6 +38,9 @@ def run_and_exit(channel):
             keep_fields("delta", "rngs", "modes")
         if "OMITS_MARKS" in os.environ:  # as release 0.6.0 does
             keep_fields("delta", "rngs", "modes", "phases", "compilations")
+        if "RESTORES_NEW_MEMORY" in os.environ:  # as release 0.6.0 does
+            restore_tensor = cells.restore_tensor
+            cells.restore_tensor = lambda tensor, values, in_place=True: restore_tensor(tensor, values, in_place=False)
         rank.OWN_LOOP_SECONDS = float(os.environ.get("OWN_LOOP_SECONDS", "3600"))
         rank.run_and_exit(channel)
     # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.

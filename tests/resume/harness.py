@@ -203,6 +203,15 @@ class Job:
         ), "\n".join([*crashes, self.log.read_text()])
         return self
 
+    def run_to_restart(self):
+        """Run an attempt that asks for a new generation, and return the reason."""
+        with self.launch() as (ranks, _):
+            eventually(lambda: ranks[0].report.state in ("failed", "finished"), TIMEOUT_SECONDS)
+        self.report = ranks[0].report
+        assert self.report.failure is not None, (ranks[0].records, self.log.read_text())
+        assert self.report.failure.kind == "restart", self.log.read_text()
+        return self.report.failure.summary
+
     def _start(self, rank, point):
         variables = {"FAULT_POINT": point, "FAULT_GATE": str(self.gate)} | self.variables(rank)
         process = Process(self.servers, self.folder / f"rank-{rank}", self.log, variables)

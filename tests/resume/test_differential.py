@@ -14,6 +14,7 @@ from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Cadence
 from workers.numerics.state import sha256_of
+from workers.script.witness import MAX_STEPS
 
 pytestmark = pytest.mark.mindspore
 
@@ -116,7 +117,8 @@ def check_interruption(job, reference, fault, point):
     assert job.files() == reference.files(), (fault, point, job.events)
     if job.shape in RESUMED:
         assert "rerun" not in [event.kind for event in announced + job.events], (fault, point, announced, job.events)
-        limit = {"pause": 0 if "step" in point else 1, "kill": 2, "sigterm": 2}[fault]
+        assert not [event for event in job.events if "differ" in event.name], (fault, point, job.events)
+        limit = MAX_STEPS if fault == "pause" else 2  # a pause makes the steps to its checkpoint's witness
         assert steps - steps_in(reference.points()) <= limit, ("repeated steps", fault, point)
         assert job.report.result.steps == steps_in(reference.points())
     elif job.shape in RERUN:
@@ -191,6 +193,44 @@ def test_views_and_weights_that_are_loaded_between_calls_resume(new_job, plain, 
     job = new_job(shape).run("kill", "0/step-5").run()
     assert steps_in(job.points()) <= 3
     assert job.files() == plain(shape).files()
+
+
+def list_proofs(job):
+    return [event.name for event in job.events if "prove" in event.name]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shape", ["pynative_warm_loop", "pynative_warm_call"])
+def test_a_restore_that_the_optimizer_ignores_is_refuted_and_the_script_is_rerun(new_job, plain, shape):
+    job = new_job(shape, variables=lambda rank: {"RESTORES_NEW_MEMORY": "1"}).run("kill", "0/step-4")
+    job.run_to_restart()
+    assert "resuming once more" in job.report.failure.summary
+    assert "some state was not restored" in job.run_to_restart()
+    assert (job.run().points()[0], job.files()) == ("0/step-1", plain(shape).files())
+    assert {event.kind for event in job.events} == {"rerun"}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shape", ["pynative", "pynative_warm_loop"])
+def test_a_paused_script_proves_its_resume(new_job, plain, shape):
+    job = new_job(shape).run("pause", "0/step-2")
+    assert (job.report.step, steps_in(job.points()) > 2) == (2, True)
+    assert (job.run().points()[0], job.files()) == ("0/step-3", plain(shape).files())
+    assert ["is proved" in text for text in list_proofs(job)] == [True]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("shape", "doubt"),
+    [
+        ("unseeded_dropout", "Dropout has no seed"),
+        ("pynative_random_batches", "other batches"),
+        ("pynative_wandering_loop", "other inputs"),
+    ],
+)
+def test_a_script_with_other_random_numbers_keeps_its_progress(new_job, shape, doubt):
+    job = new_job(shape).run("kill", "0/step-4").run()
+    assert (job.points()[0], [doubt in text for text in list_proofs(job)]) == ("0/step-3", [True])
 
 
 def test_files_are_flushed_without_breaking_a_thread_of_the_script(new_job):

@@ -34,6 +34,7 @@ def find(cell):
     found = set()
     for _ in range(2):  # the second call uses the cached graph
         RANDOM_OPERATORS.reset()
+        ms.get_rng_state()
         cell(ops.ones((2, 2, 2, 2)))
         found.add(RANDOM_OPERATORS.find_unseeded() or "-")
     return "/".join(found)

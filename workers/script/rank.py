@@ -27,7 +27,7 @@ from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure
 from workers.compute.device.runtime import describe_mindspore
 from workers.compute.internals.communication import intercept_init
-from workers.compute.script import running
+from workers.compute.script import rng, running
 from workers.compute.script.cells import Cells, gather, joined
 from workers.compute.script.device import bind_device
 from workers.compute.script.ending import end_script
@@ -132,7 +132,7 @@ def _join_generation(
     attempt.handles_notice = preemption.is_handled_by_script
     folder, files = open_workspace(attempt)
     cells = Cells()
-    training = Training(attempt, cells, files, gather, joined)
+    training = Training(attempt, cells, files, gather, joined, rng)
     watch(training, cells.bindings, files.recall_prefix)
     hooks.listen(training)
     rendezvous = _prepare_process_group(attempt)  # now, because the scheduler needs Muster on its PYTHONPATH

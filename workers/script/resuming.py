@@ -58,6 +58,8 @@ class Resumer:
         """Whether the script is rerun even if resuming is forced."""
         self.repeats_first_attempt = self._is_restoring
         """Whether the script trains as in its first attempt, so that it may replace that attempt's checkpoint files."""
+        self.is_exact = False
+        """Whether the latest call resumes from a complete snapshot, with the same ranks and batches."""
         self.job_step = 0
         """The job's step count at the position where the latest call starts or resumes."""
 
@@ -78,6 +80,7 @@ class Resumer:
         self._files.call = index
         self._state = None
         self.job_step = job_step
+        self.is_exact = False
         self.apply_verdict()
         if call.is_sink:
             self.problem = compact(Code.HEARD_RESUME_SINK)
@@ -192,6 +195,7 @@ class Resumer:
         if why or snapshot.ranks != self._ranks:
             text = compact("heard_resume_inexact", why or compact("heard_resume_rescaled"))
             self._attempt.announce(text, reruns=False)
+        self.is_exact = is_exact and not why
         self._generation = snapshot.generation
         self.job_step = snapshot.job_step
 

@@ -4,9 +4,10 @@ All ranks save after the same step. Each writes the tensors that differ between 
 """
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 import numpy as np
@@ -16,7 +17,7 @@ from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoints.checkpoint import Save, Saver, assign, should_postpone
-from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, save_folder
 from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
@@ -24,15 +25,19 @@ from workers.numerics.state import Array, sha256_of
 from workers.rank.checkpoints.saving import SaveRequest
 from workers.script.agreement import Agreement, Gather, RankRequest, agree_on_reason, are_equal, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
+from workers.script.proof import Proof, Randomness
 from workers.script.resuming import Resumer
 from workers.script.snapshots import write_completed
+from workers.script.witness import count_witness_steps
 from workers.snapshot.calls import Call, Resumption
-from workers.snapshot.files import FileTracker
+from workers.snapshot.files import FileTracker, Version
 
 if TYPE_CHECKING:  # the module loads MindSpore
     from workers.compute.script.cells import Cells
 
 POLL_SECONDS = 0.05
+MAX_STOP_STEP_SECONDS = 5.0
+"""A stop waits for the witness of its checkpoint only if a step takes at most this long."""
 MAX_COMPLETED_GIB = 16
 """The storage budget for the states at the ends of training calls."""
 
@@ -45,13 +50,25 @@ class Training:
     """The training calls of one attempt, in order."""
 
     def __init__(
-        self, attempt: Attempt, cells: "Cells", files: FileTracker, gather: Gather, joined: Callable[[], int]
+        self,
+        attempt: Attempt,
+        cells: "Cells",
+        files: FileTracker,
+        gather: Gather,
+        joined: Callable[[], int],
+        randomness: Randomness,
     ) -> None:
         self._attempt = attempt
         self._cells = cells
         self._gather = gather
         self._joined = joined
         self._resumer = Resumer(attempt, cells, files, gather)
+        self._proof = Proof(attempt, cells, gather, randomness)
+        self._is_stopping = False
+        """Whether the stop's checkpoint is saved. Further steps only give it a witness, and are not reported."""
+        self._own_loop_folders: set[str] | None = None
+        """The folders of the checkpoints that existed before the first training call. Only rank 0 lists them."""
+        self._files = files
         self._agreement = Agreement(gather, time.monotonic())
         warn = attempt.channel.report_storage_error
         self._saver = Saver(attempt.storage, self._report_published, warn, attempt.upload_files)
@@ -89,7 +106,9 @@ class Training:
 
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
-        self.on_takeover()
+        self._take_over()
+        if self._proof.is_checking or self._proof.is_recording:  # of a custom loop, which has ended
+            self._proof.abandon()
         self._check_sharding(call)
         self._cells.add(*call.cells)
         self._attempt.has_hooks = True
@@ -101,6 +120,9 @@ class Training:
         self._call_steps = resumption.steps if resumption else 0
         self._places.append(resumption.place if resumption else call.start)
         self._is_skipped = self._places[-1].is_over
+        if resumption is not None and self._resumer.is_exact:  # any other resume has its own event
+            is_from_checkpoint = not self._is_skipped and self._job_step == self._attempt.start.step
+            self._proof.begin_check(is_from_checkpoint=is_from_checkpoint)
         if self._is_skipped:
             return resumption
         self._report_start()
@@ -119,6 +141,16 @@ class Training:
 
         return replace(resumption, restore=restore)
 
+    def _take_over(self) -> None:
+        self.on_takeover()
+        if self._is_stopping:  # a custom loop has ended before its witness
+            self._stop()
+        if self._own_loop_folders is None:
+            attempt = self._attempt
+            saves = save_folder(attempt.work.job, 0, 0).rpartition("/")[0]
+            keys = attempt.storage.list(saves) if attempt.rank == 0 else ()
+            self._own_loop_folders = {key.rpartition("/")[0] for key in keys}
+
     def _check_sharding(self, call: Call) -> None:
         """Refuse a dataset sharded by DEVICE_ID: with one visible device per rank, all would read the same samples."""
         ranks = self._joined()
@@ -135,7 +167,7 @@ class Training:
 
     def resume(self, *cells: Any) -> int:
         """Start a custom loop: restore the cells, and return the number of steps made so far."""
-        self.on_takeover()
+        self._take_over()
         self._resumer.apply_verdict()
         self._cells.add(*cells, are_networks=True)
         self._attempt.has_hooks = True
@@ -143,6 +175,8 @@ class Training:
             self._resumer.restore_checkpoint(Place(0))
             self._cells.bind_graphs(self._attempt.start.head.get("graphs", {}))
             self._job_step = self._attempt.start.step
+            if self._is_writer:
+                self._proof.begin_check()
         self._report_start()
         self.is_under_way = True
         return self._job_step
@@ -158,13 +192,16 @@ class Training:
             activity = Activity.IDLE  # no timeout: the host sees nothing of the device for up to an epoch
         self._attempt.page.enter(activity, self._attempt.step)
 
-    def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
-        """Report the call's position and step count after a step. Raises Stopped if the job must stop."""
+    def end_step(self, place: Place, steps: int, loss: Callable[[], float], batch: Callable[[], str]) -> None:
+        """Report the call's position and step count after a step. Raises Stopped if the job must stop.
+
+        `batch` returns a digest of the step's batch.
+        """
         count = steps - self._call_steps
         self._call_steps = steps
         self._places[-1] = place
         self._is_compiled = True
-        self._advance(count, place.epoch, {"loss": loss()} if self._attempt.rank == 0 else {})
+        self._advance(count, place.epoch, {"loss": loss()} if self._attempt.rank == 0 else {}, batch)
         if place.step < place.batches:
             self._attempt.page.enter(Activity.FETCH, self._attempt.step)
 
@@ -174,20 +211,30 @@ class Training:
         if self._call is None:
             self._attempt.announce_own_loop()  # without `resume`, nothing is saved
             self._advance(1, epoch, metrics)
-        else:  # from a callback: the training loop counts this step, and its state is not consistent yet
+        elif (
+            not self._is_stopping
+        ):  # from a callback: the training loop counts this step, and its state is not consistent yet
             self._attempt.report_step(self._job_step, epoch, metrics)
 
-    def _advance(self, count: int, epoch: int, metrics: Mapping[str, float]) -> None:
+    def _advance(
+        self, count: int, epoch: int, metrics: Mapping[str, float], batch: Callable[[], str] | None = None
+    ) -> None:
         attempt = self._attempt
         now = time.monotonic()
         attempt.has_hooks = True
         self._reports += 1
         self._job_step += count
+        if self._is_stopping:
+            self._proof.observe_step(self._job_step, metrics, batch)
+            if not self._proof.is_recording:
+                self._stop()
+            return
         attempt.report_step(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
         if self._reports == 1:
             self._announce_first_step()
+        self._proof.observe_step(self._job_step, metrics, batch)
         cadence = attempt.work.checkpoint
         wants_save = self._is_save_owed or 0 < cadence.every_seconds <= now - self._saved_at
         wants_save |= self._save_request.is_outstanding(attempt.channel.wanted_save, attempt.step, self._saved_step)
@@ -195,17 +242,59 @@ class Training:
         agreed = self._agreement.exchange(self._reports, RankRequest(wants_save, wants_stop), now)
         # One report may cover `count` steps, any of which may be a multiple of `every_steps`.
         is_step_due = cadence.every_steps and attempt.step % cadence.every_steps < count
-        if agreed.stop:
-            if self._save():
-                self._wait_for_checkpoint()
-                attempt.report_stopped()
-                raise Stopped
-        elif agreed.save or is_step_due:
+        is_due = agreed.save or is_step_due
+        if (agreed.stop or is_due) and (self._proof.is_checking or self._is_step_taken()):
+            self._is_save_owed = True  # a stop request also comes again in the next exchange
+        elif agreed.stop:
+            self._save_and_stop()
+        elif is_due:
             if self._should_postpone():
                 self._is_save_owed = True
             else:
                 self._save()
         attempt.page.enter(Activity.EVALUATE, attempt.step)  # the script may evaluate before its next step
+
+    def _is_step_taken(self) -> bool:
+        """Agree on whether an own loop has saved this step in this generation, before the hooks took over."""
+        attempt = self._attempt
+        attempt.page.enter(Activity.SAVE, attempt.step)
+        own = save_folder(attempt.work.job, attempt.step, attempt.plan.generation)
+        return bool(self._gather(np.array([own in (self._own_loop_folders or ())], np.float32)).any())
+
+    def _save_and_stop(self) -> None:
+        """Save a checkpoint, and stop at once, or after the steps to its witness if they are quick and harmless."""
+        if not self._save(is_stop=True):
+            return
+        self._wait_for_checkpoint()
+        self._is_stopping = True
+        if not self._proof.is_recording:
+            self._stop()
+
+    def _stop(self) -> NoReturn:
+        self._proof.wait()
+        self._attempt.report_stopped()
+        raise Stopped
+
+    def _count_witness_steps(self, files: Sequence[Version], *, is_stop: bool) -> int:
+        """Agree on the steps from the present checkpoint to its witness, or 0 for none. `files`: what it retains."""
+        attempt = self._attempt
+        if self._call is None:  # nothing rolls back the files of a custom loop
+            is_harmless = not self._files.has_writes and self._joined() == len(attempt.plan.members)
+        else:
+            is_harmless = all(
+                Path(each.path).is_relative_to(self._files.workdir) and (each.retained or each.size < 0)
+                for each in files
+            )
+        own = np.array([attempt.channel.report.step_seconds, not is_harmless], np.float32)
+        seconds, does_harm = self._gather(own).max(axis=0)
+        steps = count_witness_steps(float(seconds))
+        if not is_stop:  # a witness that comes only with the next checkpoint is of no use
+            interval = attempt.work.checkpoint.every_steps
+            return max(1, min(steps, interval // 2)) if interval else steps
+        if does_harm or not 0 < seconds <= MAX_STOP_STEP_SECONDS:
+            return 0
+        # The end of an epoch may take long, for its validation.
+        return steps if self._call is None else min(steps, self._places[-1].batches - self._places[-1].step)
 
     def _announce_first_step(self) -> None:
         """Warn of a rerun now that the step's operators are known, or retract an earlier warning.
@@ -225,6 +314,10 @@ class Training:
 
     def leave(self, *, is_complete: bool) -> None:
         """End the current call, and store the state that the code after it depends on."""
+        if self._is_stopping and is_complete:  # a callback has ended the call early
+            self._stop()
+        if is_complete and not self._is_skipped:
+            self._proof.abandon()
         call = self._call
         self._call = None
         if not is_complete:
@@ -261,6 +354,10 @@ class Training:
 
     def finish(self) -> tuple[str, int]:
         """Save the final state; return the hash of the main network and the checkpoint's number."""
+        self._proof.abandon()
+        self._proof.wait()
+        if self._is_stopping:  # a custom loop has ended before its witness
+            self._attempt.report_step(self._job_step, self._attempt.channel.report.epoch, {})
         arrays = self._cells.read(initialize=True)
         if not arrays:
             return "", 0
@@ -290,7 +387,7 @@ class Training:
         """
         return bool(agree_on_reason("SIGTERM" if self._attempt.handles_notice() else "", self._gather))
 
-    def _save(self, *, is_final: bool = False) -> bool:
+    def _save(self, *, is_final: bool = False, is_stop: bool = False) -> bool:
         """Start writing a checkpoint; return False if the state must not be saved."""
         attempt = self._attempt
         ranks = self._joined()
@@ -303,14 +400,18 @@ class Training:
             return False
         arrays = self._cells.read()
         attempt.page.enter(Activity.SAVE, attempt.step)
+        self._proof.conclude(attempt.step, arrays)  # of the previous checkpoint, if this one follows it closely
         shared = self._find_shared(arrays)
         problem = self._resumer.problem
         is_apart = self._is_apart(arrays, shared)
+        parameters = arrays
+        files: Sequence[Version] = ()
         if self._call is not None:
             snapshot = self._resumer.capture(self._call, self._places[-1], self._call_steps, is_apart=is_apart)
             if self._is_handling_notice():  # it arrived during the capture
                 return False
             problem = snapshot.problem
+            files = snapshot.files
             arrays = arrays | snapshot.as_tensor()
         elif not is_final:
             problem = problem or agree_on_reason(self._cells.bindings.find_problem(), self._gather)
@@ -323,9 +424,13 @@ class Training:
         own |= {prefix + name: value for name, value in arrays.items() if name not in shared}
         # A generation publishes a step only once, but the script may change the weights after its last step.
         generation = attempt.plan.generation
-        if self._last_save is not None and self._last_save.step == attempt.step:
+        is_repeated = self._last_save is not None and self._last_save.step == attempt.step
+        if is_repeated or (is_final and self._is_step_taken()):
             generation += 1
         head = self._make_head(problem, is_apart)
+        if not (is_final or self._reruns(problem)) and (steps := self._count_witness_steps(files, is_stop=is_stop)):
+            head["witness"] = f"{generation}-{attempt.step}"
+            self._proof.begin_recording(head["witness"], parameters, attempt.step + steps)
         self._last_save = Save(attempt.work.job, attempt.step, generation, writer, ranks, head, share=(0, 1))
         self._saver.begin(self._last_save, own)
         return True

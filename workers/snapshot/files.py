@@ -191,6 +191,11 @@ class FileTracker:
             self._local.is_suspended = was_suspended
 
     @property
+    def has_writes(self) -> bool:
+        """Whether the script has opened any file for writing."""
+        return bool(self._opened)
+
+    @property
     def is_suspended(self) -> bool:
         """Whether this thread's file accesses are Muster's own."""
         return getattr(self._local, "is_suspended", False)

@@ -138,11 +138,15 @@ NESTED = {
     "heard_optimizer_untraceable.what": "heard_optimizer_(loop|nesting|dispatch|python)",
     "heard_resume_inexact.why": "heard_resume_(weights_only|rescaled|seeks)",
     "heard_resume_left_alone.why": "heard_resume_(requested|sink|own_loop)",
-    "heard_resume_rerunning.why": "heard_resume_(reads_.*|other_.*|file_lost|no_snapshot)",
+    "heard_resume_rerunning.why": "heard_resume_(reads_.*|other_(request|inputs|output)|file_lost|no_snapshot|refuted)",
     "heard_resume_reruns.why": "heard_resume_too_many_calls",
     "heard_resume_reruns_call.why": (
         "heard_resume_(moved_directory|unrestorable|shared_with_dataset|random_operator|synchronized_dataset)"
         " heard_resume_(independent_ranks|inspection_failed)"
+    ),
+    "heard_resume_unproved.why": (
+        "heard_resume_(other_platform|other_batches|other_loop_inputs|unseeded|no_witness|not_reproducible|forced)"
+        " heard_resume_(device_)?rounding"
     ),
     "heard_skipped.why": "heard_size header_too_large heard_unreadable missing_piece other_checksum",
     "heard_unsaved.why": "frozen_file_corrupt",

@@ -181,6 +181,14 @@ def to_array(item: ms.Tensor) -> Array:
     return found
 
 
+def digest_batch(batch: Any) -> str:
+    """Return a digest of the tensors in a batch, which may be nested."""
+    if isinstance(batch, ms.Tensor):
+        return xxhash.xxh3_64_hexdigest(array_digest(to_array(batch)))
+    items = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
+    return xxhash.xxh3_64_hexdigest(" ".join(map(digest_batch, items)).encode())
+
+
 def loss_of(outputs: Any) -> float:
     """Return the loss among a training cell's outputs: the first of them, or its mean."""
     while isinstance(outputs, Sequence) and not isinstance(outputs, str) and outputs:

@@ -18,7 +18,7 @@ from mindspore.train import ModelCheckpoint
 from workers.compute.internals import training_loop
 from workers.compute.internals.training_loop import CHECKPOINT_DIRECTORY, CHECKPOINT_PREFIX
 from workers.compute.script.bindings import Bindings
-from workers.compute.script.cells import loss_of
+from workers.compute.script.cells import digest_batch, loss_of
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, seek, skip_batches
 from workers.compute.script.rng import changed_rngs, read_rngs
@@ -89,7 +89,7 @@ class Training(Protocol):
     def begin_step(self) -> None:
         """Report that a step starts."""
 
-    def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
+    def end_step(self, place: Place, steps: int, loss: Callable[[], float], batch: Callable[[], str]) -> None:
         """Report the call's position and step count after a step. Raises if the job must stop."""
 
     def leave(self, *, is_complete: bool) -> None:
@@ -261,7 +261,13 @@ class Loop:
         self._last_step_number = self._params.cur_step_num
         self._steps += count
         self._place = Place(self._place.epoch, self._place.step + count, self._place.batches)
-        self._training.end_step(self._place, self._steps, lambda: loss_of(self._params.net_outputs))
+        params = self._params
+        self._training.end_step(
+            self._place,
+            self._steps,
+            lambda: loss_of(params.net_outputs),
+            lambda: digest_batch(params.train_dataset_element),
+        )
 
     def on_train_epoch_end(self, context: Any) -> None:
         """Notify the script's callbacks, and move the data position to the start of the next epoch."""

@@ -11,6 +11,7 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+import xxhash
 from mindspore import ops
 
 from workers.common.messages.codes import Code
@@ -96,8 +97,9 @@ class RandomOperators:
     def _record_run(self, primitive: Any) -> None:
         attributes = vars(primitive)
         has_seed = any(attributes.get(name) not in (None, 0, -1) for name in SEED_ATTRIBUTES)
-        if not has_seed and attributes.get("keep_prob") != 1:
-            self._unseeded = self._unseeded or type(primitive).__name__
+        name = type(primitive).__name__
+        if not has_seed and attributes.get("keep_prob") != 1 and name != "Generator":  # its state is in parameters
+            self._unseeded = self._unseeded or name
 
     @contextlib.contextmanager
     def recording_graph(self, key: str) -> Iterator[None]:
@@ -157,6 +159,11 @@ def find_rounding() -> str:
     return compact(
         Code.HEARD_RESUME_ROUNDING if is_cpu_target() or is_deterministic else "heard_resume_device_rounding"
     )
+
+
+def digest_rngs() -> dict[str, str]:
+    """Return a digest of the state of each global random number generator."""
+    return {name: xxhash.xxh3_64_hexdigest(state) for name, state in read_rngs().items()}
 
 
 def _subclasses(kind: Any) -> set[type]:

@@ -48,7 +48,7 @@ def point(name):
     print("POINT", name, flush=True)
     if name == os.environ.get("FAULT_POINT"):
         for thread in threading.enumerate():
-            if thread.name == "saver":
+            if thread.name in ("saver", "witness"):
                 thread.join()
         os.mkdir(os.environ["FAULT_GATE"])
         while os.path.exists(os.environ["FAULT_GATE"]):

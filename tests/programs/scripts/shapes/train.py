@@ -657,6 +657,28 @@ def pynative_warm_loop():
     warm_loop()
 
 
+def pynative_wandering_loop():
+    """The batches come from a generator, whose position does not follow from the step."""
+    from muster import script
+
+    net, optimizer, _ = build()
+    train_step = nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)
+    batches = map(arrays, range(6))
+    for step in range(script.resume(net, optimizer), 6):
+        point(f"0/step-{step + 1}")
+        script.step(loss=train_step(*map(ms.Tensor, next(batches))))
+
+
+def pynative_random_batches():
+    x, y = arrays()
+    rows = ds.GeneratorDataset(lambda: ((np.random.default_rng().permutation(x), y) for _ in range(3)), ["x", "y"])
+    build()[2].train(2, rows, [Points()])
+
+
+def unseeded_dropout():
+    build(nn.Dropout(p=0.5))[2].train(2, ds.NumpySlicesDataset(arrays(), ["x", "y"], shuffle=False).batch(8), [Points()])
+
+
 def pynative_warm_call():
     """The optimizer and a callback's jit function have run before `Model.train`. An average starts as an alias."""
     net, optimizer, model = build()
@@ -836,6 +858,6 @@ def pynative_seq2seq():
 
 if __name__ == "__main__":
     ms.set_context(mode=ms.PYNATIVE_MODE if sys.argv[1].startswith("pynative") else ms.GRAPH_MODE)
-    if sys.argv[1] != "unseeded":
+    if not sys.argv[1].startswith("unseeded"):
         ms.set_seed(1)
     globals()[sys.argv[1]]()

@@ -29,6 +29,8 @@ from workers.script.training import Stopped, Training
 from workers.snapshot.calls import Call
 from workers.snapshot.files import FileTracker
 
+NO_RANDOMNESS = SimpleNamespace(digest_rngs=dict, find_randomness=str, find_rounding=str)
+
 
 class Cells:
     """What a rank trains: `weight` is trained, `mean` only changes."""
@@ -97,8 +99,8 @@ def enter(mine, batches=5):
     return resumption
 
 
-def end_step(mine, step):
-    mine.end_step(Place(*divmod(step, 5), 5), step, lambda: 1.0)
+def end_step(mine, step, batch="same"):
+    mine.end_step(Place(*divmod(step, 5), 5), step, lambda: 1.0, lambda: batch)
 
 
 class Channel:
@@ -175,7 +177,9 @@ def training(
         ActivityPage(place),
         load_newest(storage, "j", 100),
     )
-    return Training(attempt, cells, FileTracker(folder / "files", folder / "kept", rank), gather, lambda: ranks)
+    return Training(
+        attempt, cells, FileTracker(folder / "files", folder / "kept", rank), gather, lambda: ranks, NO_RANDOMNESS
+    )
 
 
 def train(folder: Path, ranks: int, steps: int, cells: list[Cells], batches: int = 5) -> None:
@@ -185,6 +189,7 @@ def train(folder: Path, ranks: int, steps: int, cells: list[Cells], batches: int
         for step in range(1, steps + 1):
             end_step(mine, step)
         mine._wait_for_checkpoint()
+        mine._proof.wait()
 
     among(ranks, act)
 
@@ -326,3 +331,18 @@ def test_no_hook_restores_the_checkpoint_of_an_own_loop(tmp_path, job):
     mine = training(tmp_path, 0, 1, lambda own: own[None], cells)
     mine.on_takeover = lambda: takeovers.append(mine._attempt.has_hooks)
     assert (mine.resume(), enter(mine), values([cells], "weight"), takeovers) == (0, None, [0], [False, True])
+
+
+@pytest.mark.parametrize("steps", [2, 3])
+def test_a_step_that_an_own_loop_has_saved_is_not_saved_again_in_its_generation(tmp_path, steps):
+    storage = FolderStorage(tmp_path)
+    mine = training(tmp_path, 0, 1, lambda own: own[None], Cells(weight=6))
+    saver = Saver(storage, lambda save, number: None)
+    saver.begin(Save("j", 2, 1, 0, 1, {"fast_forward": True}), Cells(weight=5).arrays)
+    mine.on_takeover = saver.wait
+    mine.resume()
+    for _ in range(steps):
+        mine.note(0, {})
+    number = mine.finish()[1] if steps == 2 else mine._wait_for_checkpoint()
+    newest = load_newest(storage, "j", 100)
+    assert (newest.number, newest.step, newest.tensors["weight"][0]) == (number, steps, 6)

@@ -7,8 +7,11 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.script.test_script_training import Cells, Channel, enter, train, training, values
+from tests.unit.workers.script.test_scripts import among
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import kind_of
+from workers.common.wire.reports import RankReport
+from workers.script.training import Stopped
 from workers.script.verdicts import Verdict, restart_with, store_verdict
 from workers.script.witness import Judgement, count_witness_steps, judge_witness, sample_state, take_witness
 
@@ -100,3 +103,97 @@ def test_requested_restarts_end_in_a_rerun_and_then_in_a_failure(tmp_path, monke
         requests.append((failure.kind, kind_of(failure.summary)))
     rerun = "heard_resume_rerunning"
     assert requests == [*[("restart", "script_retry_hidden")] * 3, ("restart", rerun), ("muster", rerun)]
+
+
+class Restart(BaseException):
+    """Takes the place of the process's exit."""
+
+
+def run_ranks(folder, generation, updates, losses=(1, 1), last=3, **options):
+    """Run a custom loop, in which each rank adds its update in every step. Return rank 0's verdict or last event."""
+
+    def act(rank, gather):
+        cells = Cells(weight=0)
+        channel = Channel(generation)
+        events = [""]
+        channel.record = lambda *records: events.extend(each.name for each in records if "prove" in each.name)
+        mine = training(folder, rank, len(updates), gather, cells, channel, generation=generation, **options)
+        try:
+            for _ in range(mine.resume(), last):
+                cells.arrays = {"weight": cells.arrays["weight"] + updates[rank]}
+                mine.note(0, {"loss": losses[rank]} if losses[rank] else {"rate": 1})
+        except Restart as restart:
+            return restart.args[0]
+        mine._wait_for_checkpoint()
+        mine._proof.wait()
+        return events[-1]
+
+    return among(len(updates), act)[0]
+
+
+@pytest.fixture
+def saved(tmp_path, monkeypatch):
+    """The storage of two ranks that have a checkpoint of step 2, with a witness of step 3."""
+
+    def restart(attempt, verdict):
+        raise Restart(verdict)
+
+    monkeypatch.setattr("workers.script.proof.restart_with", restart)
+    run_ranks(tmp_path, 1, (1, 1))
+    return tmp_path
+
+
+def test_a_mismatch_on_one_rank_causes_a_rerun_once_a_second_resume_repeats_it(saved):
+    assert "at step 3" in run_ranks(saved, 2, (1, 1))
+    assert run_ranks(saved, 3, (1, 2)) == Verdict()
+    assert run_ranks(saved, 4, (1, 2)) == Verdict(compact("heard_resume_refuted", 3))
+
+
+def test_a_script_that_is_not_reproducible_is_restarted_only_once(saved):
+    assert run_ranks(saved, 2, (2, 2)) == Verdict()
+    assert "not reproducible" in run_ranks(saved, 3, (3, 3), last=5)
+    assert "not reproducible" in run_ranks(saved, 4, (2, 2), last=5)
+
+
+@pytest.mark.parametrize(
+    ("updates", "options", "doubt"),
+    [
+        ((2, 2), {"losses": (1, 1.1)}, "other inputs"),
+        ((2, 2), {"resume": "muster"}, "does not rerun"),
+        ((2,), {}, "number of ranks has changed"),
+    ],
+)
+def test_an_explained_mismatch_keeps_the_progress(saved, updates, options, doubt):
+    assert doubt in run_ranks(saved, 2, updates, **options)
+
+
+def test_a_loop_that_reports_no_loss_is_never_refuted(tmp_path):
+    run_ranks(tmp_path, 1, (1,), losses=(0,))
+    assert "pass the loss" in run_ranks(tmp_path, 2, (2,), losses=(0,))
+
+
+@pytest.mark.parametrize("content", [None, b"damaged"])
+def test_a_checkpoint_without_one_of_its_witnesses_resumes_unproved(saved, content):
+    (path,) = saved.glob("jobs/j/resume/witnesses/*-1")
+    path.unlink()
+    if content:
+        path.write_bytes(content)
+    assert "did not record" in run_ranks(saved, 2, (2, 2))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "writes", "steps"), [(0.1, False, 5), (3, False, 2), (60, False, 1), (0.1, True, 1)]
+)
+def test_a_stop_makes_further_steps_only_if_they_are_quick_and_write_no_files(tmp_path, seconds, writes, steps):
+    mine = start(tmp_path, 1, Cells(weight=0))
+    channel = mine._attempt.channel
+    channel.plan = 2
+    channel.report = RankReport(step_seconds=seconds)
+    if writes:
+        mine._files.observe_event("open", (str(tmp_path / "files/log"), "a", os.O_WRONLY | os.O_APPEND))
+    mine.resume()
+    for _ in range(steps - 1):
+        mine.note(0, {})
+    with pytest.raises(Stopped):
+        mine.note(0, {})
+    assert (channel.reported["step"], channel.reported["entered"]) == (1, 1)
