@@ -285,6 +285,6 @@ def test_resume_policy_must_fit_the_job():
 
 
 def test_resume_messages_match_the_catalog():
-    source = "".join(path.read_text() for path in ROOT.glob("workers/**/script/*.py"))
+    source = "".join(path.read_text() for path in ROOT.glob("workers/**/script/**/*.py"))
     used = set(re.findall(r"heard_resume_\w+", source.lower()))
     assert used == {code for code in MESSAGES if code.startswith("heard_resume_")}
