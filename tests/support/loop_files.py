@@ -38,7 +38,7 @@ class Rank:
         self.hides_outputs = hides_outputs
         self.job = root / "storage/job"
         self.files = FileTracker(self.job / "files", self.job / "resume", run.rank)
-        self.loop = LoopFiles(self.files, root / f"scratch-{run.rank}", [root / "storage"])
+        self.loop = LoopFiles(self.files, root / f"scratch-{run.rank}", ())
         self.progress = SimpleNamespace(step=0, entered=0, has_hooks=True, has_begun_training=False)
         self.keeper = CheckpointKeeper(self.files, run, self.progress, lambda _: None, lambda: 0)
         self.checkpoint = self.job / f"checkpoint-{run.rank}"

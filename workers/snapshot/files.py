@@ -175,6 +175,11 @@ class FileTracker:
         """Allow the rollback of files and folders that the job has created or emptied."""
         self._destroyed.update(paths)
 
+    def set_loop_outputs(self, paths: Iterable[str]) -> None:
+        """Replace the outputs of an earlier attempt's own loop, which count for `stale_read` too."""
+        self._stale = {path: self._stale[path] for path in self.earlier_files if path in self._stale}
+        self._stale |= {path: stamp for path in paths if (stamp := read_stamp(path))}
+
     def untrack_all(self) -> None:
         """Forget the files of `track`, which are inputs of the training call that follows."""
         self._written.clear()
@@ -354,7 +359,8 @@ def _put_back(source: Path, version: Version) -> None:
     if version.is_link:
         if not source.stat().st_mode & stat.S_IRUSR:  # MindSpore makes a checkpoint write-only before it deletes it
             source.chmod(stat.S_IRUSR)
-        if path.exists() and path.samefile(source):
+        is_current = read_stamp(version.path) == (version.size, version.mtime_ns)
+        if is_current and (path.samefile(source) or filecmp.cmp(source, path, shallow=False)):
             return
         path.unlink(missing_ok=True)
         with contextlib.suppress(FileExistsError):  # another rank writes the same file

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from workers.common.messages.compact import compact
-from workers.data.cache import locked
+from workers.data.cache import find_cache_root, locked
 from workers.data.descriptors import list_child_writers, list_own_writers
 from workers.overlay import databases
 from workers.overlay.handles import Handles
@@ -56,12 +56,15 @@ class FileState(msgspec.Struct, frozen=True):
 
 
 class LoopFiles:
-    """One rank's files. `scratch` is a private folder, and `shared` are Muster's own folders."""
+    """One rank's files. `scratch` is a private folder, and `shared` are Muster's own folders.
+
+    The job's folder in the storage and the data cache are always among them.
+    """
 
     def __init__(self, files: FileTracker, scratch: Path, shared: Sequence[Path]) -> None:
         self._files = files
         self._scratch = scratch.resolve()
-        self._shared = [self._scratch, files.store, *shared]
+        self._shared = [self._scratch, files.store.parent, find_cache_root(), *shared]
         self._journal = ChangeJournal(files, self._shared)
         self._journal_path = self._journal.path
         self._observer = Observer(files, self._journal)
@@ -78,6 +81,10 @@ class LoopFiles:
 
     def install(self) -> None:
         """Start recording. Call before the script starts."""
+        with self._files.suspended():
+            self._own = self._journal.read(self._journal_path)
+            self._all = self._journal.read_all()
+            self._files.set_loop_outputs(change.before.path for change in self._all if change.is_training)
         sys.addaudithook(self._observer.observe_event)
         atexit.register(self._follow_children)  # before the script's handlers, so that it runs after them
 
@@ -88,9 +95,11 @@ class LoopFiles:
 
     @property
     def own_resume(self) -> str:
-        """An earlier attempt's output that the script has read in the view before its first step, or ""."""
-        if self._view is None or self._journal.is_training:
+        """An earlier attempt's output that the script has read before its first step, or ""."""
+        if self._journal.is_training:
             return self._own_resume
+        if self._view is None:
+            return self._files.stale_read
         outputs = {change.before.path for change in self._all if change.is_training}.union(self._files.earlier_files)
         with self._files.suspended():
             read = self._view.read_journal().entries[Event.READ]
@@ -101,6 +110,7 @@ class LoopFiles:
         if self._journal.is_training:
             return
         self._own_resume = self.own_resume
+        self._files.set_loop_outputs(())
         with self._files.suspended():
             finish_async_saves()
             with contextlib.suppress(OSError):  # `capture` reports a full disk
@@ -113,6 +123,7 @@ class LoopFiles:
     def end_recording(self) -> None:
         """Leave the files to the tracker's own rules. A view that is still active publishes nothing."""
         self._observer.is_active = False
+        self._files.set_loop_outputs(())
         if self._files.call < 0:
             self._files.untrack_all()
 
@@ -137,7 +148,7 @@ class LoopFiles:
         finish_async_saves()
         self._journal.add_child_changes()
         for stream in (*self._find_gzip_streams(), *OPEN_STREAMS.list_recorded()):
-            with contextlib.suppress(ValueError):  # another thread has closed it
+            with contextlib.suppress(ValueError, BrokenPipeError):  # closed by another thread or process
                 stream.flush()
         writers = [*list_own_writers(), *(list_child_writers() if self.has_outside_calls else ())]  # such as `tee`
         paths = (str(self._find_origin(each.path)) for each in writers if not each.path.name.startswith(SUMMARY_PREFIX))
@@ -162,8 +173,6 @@ class LoopFiles:
     def enter_view(self, saved: FileState, *, hides_outputs: bool, refuse: Callable[[str], NoReturn]) -> None:
         """Keep all changes private. `refuse` is called before a file would leave the view. Raises UnfitNode."""
         with self._files.suspended():
-            self._own = self._journal.read(self._journal_path)
-            self._all = self._journal.read_all()
             self._scratch.mkdir(parents=True, exist_ok=True)
             view = Overlay(Path(tempfile.mkdtemp(prefix="view-", dir=self._scratch)) / "view", self._shared)
             workdir = self._files.workdir

@@ -261,6 +261,11 @@ def test_a_fast_forward_that_cannot_continue_says_why(tmp_path, monkeypatch, sou
     assert read_report(run(tmp_path, source, [7, END])[1])[field].startswith(start)
 
 
+def test_a_script_that_resumes_itself_is_noticed_before_any_checkpoint(tmp_path):
+    source = "os.path.exists('a.ckpt') and open('a.ckpt').read()\nfor step in steps(3): save('a.ckpt', '')"
+    assert read_report(run(tmp_path, source, [2, END])[1]) == {"own_resume": "a.ckpt"}
+
+
 @pytest.fixture
 def server():
     with socket.socket(type=socket.SOCK_DGRAM) as own:
