@@ -7,6 +7,7 @@ checkpoint, and what the killed attempt wrote afterwards stays in `KEPT_FOLDER`.
 import atexit
 import contextlib
 import filecmp
+import functools
 import gzip
 import os
 import re
@@ -199,9 +200,13 @@ class LoopFiles:
 
     def _show_earlier(self, view: Overlay, changes: Iterable[Change]) -> None:
         """Undo this rank's changes in the view. Those of other ranks stay visible, because it may read their files."""
+        merge_folder = functools.cache(view.upper.merge_folder)  # a folder may have many thousand images
         for name, before in sorted(select_first(changes).items()):
-            if is_missing(before):
-                view.upper.mark(Path(name), ABSENT)
+            if is_missing(before) and merge_folder(Path(name).parent):
+                try:
+                    os.symlink(ABSENT, f"{view.upper.root}{name}")
+                except FileExistsError:
+                    view.upper.mark(Path(name), ABSENT)
             elif before.is_folder:
                 view.upper.merge_folder(Path(name))
             elif before.retained and (place := view.upper.reserve(Path(name))):

@@ -82,6 +82,7 @@ def main():
     for step in steps(14):
         for stream in (held, appended, packed, blocks):
             print(step, file=stream, flush=step % 3 == 0)
+        print(weights(step), file=packed)
         table.writerow([step])
         logging.info(step)
         status.seek(0)
