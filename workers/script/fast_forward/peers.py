@@ -97,6 +97,9 @@ class Peers:
         self._sockets: list[socket.socket] = []
         """The links, the listener, and the connections that are not authenticated yet."""
         self._sequence = 0
+        self._round = 0
+        """The number of reconnections."""
+        self._is_closed = False
         self._is_connected = self._ranks == 1
         self._lost: Reason | None = None
         _INSTANCES.add(self)
@@ -104,7 +107,8 @@ class Peers:
     def gather(self, values: Array, *, patient: bool = False) -> Array:
         """All-gather an array as float32, stacked in rank order. If `patient`, wait for late peers without a limit.
 
-        Raises PeersLost, as does every later call. A peer that was about to complete this call raises in its next one.
+        Raises PeersLost, as does every call until `reconnect`. A peer that was about to complete this call raises in
+        its next one.
         """
         if self._lost is not None:
             raise PeersLost(self._lost)
@@ -125,8 +129,21 @@ class Peers:
         return rows
 
     def close(self) -> None:
-        """Close the connections, so that no peer waits for this rank."""
+        """Close the connections for good, so that no peer waits for this rank."""
         self._give_up(self._describe_closed())
+        if not self._is_closed and self._ranks > 1:
+            self._publish_closed(self._round + 1)  # the neighbors may reconnect
+        self._is_closed = True
+
+    def reconnect(self) -> None:
+        """After PeersLost, let the next all-gather open new connections. It succeeds only if all ranks do so."""
+        if self._lost is not None and not self._is_closed:
+            self._round += 1
+            self._links = {}
+            self._sockets = []
+            self._sequence = 0
+            self._is_connected = False
+            self._lost = None
 
     def _describe_closed(self) -> Reason:
         return Reason.of("of_rank", rank=self._attempt.rank, why=Reason.of("closed_connection"))
@@ -140,24 +157,28 @@ class Peers:
                 sock.shutdown(socket.SHUT_RDWR)  # native code may have forked a process that shares it
             sock.close()
         if not self._is_connected:
-            with contextlib.suppress(StorageError):  # the neighbors time out instead
-                self._attempt.storage.put(self._key(self._attempt.rank), CLOSED)
+            self._publish_closed(self._round)
+
+    def _publish_closed(self, number: int) -> None:
+        with contextlib.suppress(StorageError):  # the neighbors time out instead
+            self._attempt.storage.put(self._key(self._attempt.rank, number), CLOSED)
 
     def _detach(self) -> None:
         """Close a forked child's copies of the sockets, which would hide the rank's exit from its peers."""
         self._lost = self._lost or self._describe_closed()
+        self._is_closed = True
         for sock in self._sockets:
             sock.close()
 
-    def _key(self, rank: int) -> str:
-        return f"{resume_folder(self._attempt.work.job)}/peers/{self._attempt.plan.generation}-{rank}"
+    def _key(self, rank: int, number: int) -> str:
+        return f"{resume_folder(self._attempt.work.job)}/peers/{self._attempt.plan.generation}-{number}-{rank}"
 
     def _connect(self, deadline: _Deadline) -> None:
         attempt = self._attempt
         listener = listen(list_nodes(attempt.plan)[attempt.rank]) if self._children else None
         if listener is not None:
             self._sockets.append(listener.socket)
-            attempt.storage.put(self._key(attempt.rank), listener.address.encode())
+            attempt.storage.put(self._key(attempt.rank, self._round), listener.address.encode())
         if self._parent is not None:
             self._dial(self._parent, deadline)
         if listener is not None:
@@ -171,7 +192,7 @@ class Peers:
 
     def _read_address(self, rank: int) -> bytes | None:
         """Return the address that a rank has published, if any. Raise PeerLost if the rank has closed."""
-        address = self._attempt.storage.read(self._key(rank))
+        address = self._attempt.storage.read(self._key(rank, self._round))
         if address == CLOSED:
             raise PeerLost(rank, Reason.of("closed_connection"))
         return address

@@ -110,11 +110,14 @@ def test_a_rank_that_ends_releases_all_others(ranks, ended, is_connected):
     peers[ended].close()
     assert are_lost(calls)
     assert are_lost(ranks.start(peers))
+    for each in peers:
+        each.reconnect()
+    assert are_lost(ranks.start(peers, patient=True))
 
 
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("late", [0, 1])
-def test_a_late_rank_learns_that_the_other_has_given_up(ranks, monkeypatch, late, is_connected):
+def test_a_late_rank_learns_that_the_other_has_given_up_and_both_reconnect(ranks, monkeypatch, late, is_connected):
     peers = ranks.create_all(2)
     if is_connected:
         finish(ranks.start(peers))
@@ -123,6 +126,9 @@ def test_a_late_rank_learns_that_the_other_has_given_up(ranks, monkeypatch, late
     with pytest.raises(PeersLost, match=rf"rank {late}.* 0\.1 s"):
         peers[1 - late].gather(np.zeros(1))
     assert are_lost(ranks.start([peers[late]], patient=True))
+    for each in peers:
+        each.reconnect()
+    assert finish(ranks.start(peers, patient=True)) == [[[0], [1]]] * 2
 
 
 def test_only_a_late_peer_causes_a_wait_for_the_device_which_the_timeout_excludes(ranks, monkeypatch):
@@ -164,7 +170,7 @@ def test_arrays_of_different_sizes_are_not_mixed(ranks):
 def test_a_rank_with_another_secret_is_refused_and_disturbs_no_member(ranks):
     calls = ranks.start([ranks.create(0, 2)])
     stranger = ranks.create(1, 2, secret="cd")
-    stranger._key = lambda rank, key=stranger._key: key(rank) + "x" * rank  # it must not close for rank 1
+    stranger._publish_closed = lambda number: None  # it must not close for rank 1
     with pytest.raises(PeersLost, match="wrong secret"):
         stranger.gather(np.full(1, 9))
     assert ranks.create(1, 2).gather(np.ones(1)).tolist() == finish(calls)[0] == [[0], [1]]
