@@ -56,6 +56,7 @@ REWARD_PROCESS = EntryPoint("workers/rollouts/rewards/child.py")
 TEMPLATE_RENDERER = EntryPoint("workers/text/render_process.py")
 HUB_CLIENT = EntryPoint("workers/weights/pretrained/hub_client.py")
 SCRIPT_SCHEDULER = EntryPoint("workers/compute/script/scheduler_main.py")
+SPARE_SCRIPT = EntryPoint("workers/script/fast_forward/spare_main.py")
 LAST_WORKER = EntryPoint("workers/compute/elastic/last_worker.py")
 
 # Programs that `muster doctor` starts.

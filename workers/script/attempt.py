@@ -81,11 +81,16 @@ class Attempt:
     """The step from which this attempt started."""
     has_hooks: bool = False
     """Whether progress comes from training hooks rather than from parsed output."""
+    expects_steps: bool = False
+    """Whether the script is being recorded, so that the steps of an own loop will be counted."""
+    counts_steps: bool = False
+    """Whether `step` is that of an own loop, which counts a step when it begins. Its losses are still parsed."""
     final_metrics: dict[str, float] = field(default_factory=dict)
     """For the end record, which the controller reads even if it has missed the last report."""
     _step_times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_TIMES))
     _reported_at: float | None = None
     """The time of the last step report. The first step includes compilation and is not timed."""
+    _reported_step: int = 0
     _unsaved: deque[Record] = field(default_factory=lambda: deque(maxlen=MAX_CARRIED_RECORDS))
     """Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox."""
     has_announced_rerun: bool = False
@@ -125,6 +130,11 @@ class Attempt:
         """The status in the starting checkpoint; empty if another job or an earlier release wrote it."""
         status = msgspec.convert(self.start.head.get("resume", {}), ResumeStatus)
         return status if status.job == self.work.job else ResumeStatus()
+
+    @property
+    def saves_within_step(self) -> bool:
+        """Whether the script saves its checkpoints before the step that they include is reported."""
+        return self.has_hooks and not self.counts_steps
 
     @property
     def is_inherited(self) -> bool:
@@ -237,17 +247,18 @@ class Attempt:
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""
         self.step = step
-        self.entered = step
+        self.entered = self._reported_step = step
         self.has_begun_training = True
 
     def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report progress. Metrics differ between ranks, so only rank 0 records them."""
         now = time.monotonic()
-        if step > self.step and self._reported_at is not None:
-            self._step_times.append((now - self._reported_at) / (step - self.step))
-        self.step = max(self.step, step)
+        if step > self._reported_step and self._reported_at is not None:
+            self._step_times.append((now - self._reported_at) / (step - self._reported_step))
         is_first = self._reported_at is None
-        self._reported_at = now
+        if is_first or step > self._reported_step or not self.counts_steps:
+            self._reported_at = now
+        self.step = self._reported_step = max(self.step, step)
         self.has_begun_training = True
         if self.keeper is not None:
             self.keeper.observe_step()

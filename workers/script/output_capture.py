@@ -5,6 +5,7 @@ Parsing runs inside the script's write calls, so it must stay fast for any outpu
 
 import contextlib
 import json
+import os
 import threading
 from collections import deque
 from dataclasses import asdict
@@ -20,6 +21,8 @@ from workers.script.log_parsing import BAR, Counter, Epochs, ProgressReader
 MAX_LINES_KEPT = 30
 MAX_UNENDED_CHARACTERS = 2000
 """Maximum buffered tail of an unterminated line."""
+LOSSES_BEFORE_WARNING = 3
+"""A script may print an initial loss, and a compiled step may be recognized only at its second call."""
 
 
 class OutputParser:
@@ -32,8 +35,18 @@ class OutputParser:
         self._reader = ProgressReader()
         self._first_epoch = 1
         """The number that the script prints for its first epoch: 0 or 1."""
-        self._has_progress = False
         self._has_stored_epochs = False
+        self._losses = 0
+        self.muted_pid = 0
+        """The process whose output is dropped. A child process may outlive the fast-forward."""
+
+    def mute(self) -> None:
+        """Drop this process's output, which an earlier attempt has printed."""
+        self.muted_pid = os.getpid()
+
+    def unmute(self) -> None:
+        """End `mute`."""
+        self.muted_pid = 0
 
     def listen(self, attempt: Attempt) -> None:
         """Report the losses of an attempt that are printed from now on."""
@@ -50,20 +63,25 @@ class OutputParser:
     def report_progress(self, text: str) -> None:
         """Report the step and loss in a line, or in one frame of a progress bar."""
         attempt = self._attempt
-        if attempt is None or attempt.has_hooks:
+        if attempt is None or (attempt.has_hooks and not attempt.counts_steps):
             return
         progress = self._reader.read(text)
         if progress is None:
             return
-        known = self._counter.epochs
-        step = self._counter.count(progress)
-        if not self._has_progress:
-            attempt.enter(step - 1)
-            attempt.announce_own_loop()
-        self._has_progress = True
         if progress.epoch is not None:
             self._first_epoch = min(self._first_epoch, progress.epoch)
-        attempt.report_step(step, max(0, (progress.epoch or 0) - self._first_epoch), {"loss": progress.loss})
+        epoch = max(0, (progress.epoch or 0) - self._first_epoch)
+        known = self._counter.epochs
+        step = self._counter.count(progress)
+        if attempt.counts_steps:
+            step = attempt.step
+        else:
+            self._losses += 1
+            if self._losses == 1:
+                attempt.enter(step - 1)
+            if self._losses == (LOSSES_BEFORE_WARNING if attempt.expects_steps else 1):
+                attempt.announce_own_loop()
+        attempt.report_step(step, epoch, {"loss": progress.loss})
         found = self._counter.epochs
         if found is not None and found != known:
             if not attempt.storage.is_remote:
@@ -99,6 +117,8 @@ class CapturedStream(DiskFullTolerantStream):
 
     def write(self, text: str) -> int:
         """Write the text, and pass each completed line to the log parser."""
+        if self.parser.muted_pid and self.parser.muted_pid == os.getpid():
+            return len(text)
         *lines, rest = (self._rest + text).split("\n")
         # Drop what a progress bar has overwritten. A "\r" at the end may belong to the line ending, so it stays.
         frame_start = rest.rfind("\r", 0, -1) + 1

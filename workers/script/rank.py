@@ -29,6 +29,7 @@ from workers.compute.device.runtime import describe_mindspore
 from workers.compute.internals.communication import intercept_init
 from workers.compute.script import rng, running
 from workers.compute.script.cells import Cells, gather, joined
+from workers.compute.script.compilations import Compiler
 from workers.compute.script.device import bind_device
 from workers.compute.script.ending import end_script
 from workers.compute.script.errors import RendezvousFailed
@@ -40,6 +41,7 @@ from workers.rank.notice import has_own_handler, on_notice
 from workers.script import hooks
 from workers.script.attempt import Attempt
 from workers.script.completion import await_completion, wait_for_markers
+from workers.script.fast_forward.loop import OwnLoop
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
 from workers.script.rendezvous import Rendezvous
@@ -133,21 +135,34 @@ def _join_generation(
     folder, files = open_workspace(attempt)
     cells = Cells()
     training = Training(attempt, cells, files, gather, joined, rng)
-    watch(training, cells.bindings, files.recall_prefix)
+    compiler = Compiler(cells.bindings)
+    watch(training, compiler, files.recall_prefix)
     hooks.listen(training)
     rendezvous = _prepare_process_group(attempt)  # now, because the scheduler needs Muster on its PYTHONPATH
     if member.rank == 0:
         output.listen(attempt)
     _set_up_script(folder, has_path="PATH" in work.environment)
+    loop = OwnLoop(attempt, files, compiler, output)
+    training.on_takeover = loop.end
     attempt.begin()
-    channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training))
+    channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training, loop))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     OPEN_STREAMS.install()
     if not is_tokenizing(work.script):
         guard_checkpoints(attempt, files)
     if training.wants_state:
         sys.addaudithook(files.observe_event)
-    return _run(attempt, folder, training, rendezvous, output, preemption)
+    if training.wants_state and not is_tokenizing(work.script):
+        loop.install()
+    else:
+        loop.end()
+    try:
+        failure = _run_script(attempt, folder, output, loop)
+    except Stopped:
+        return 0
+    finally:
+        rendezvous.release()
+    return _report_end(attempt, failure, training, loop, preemption)
 
 
 def _prepare_process_group(attempt: Attempt) -> Rendezvous:
@@ -176,21 +191,28 @@ def _set_up_script(folder: Path, *, has_path: bool) -> None:
     running.set_up_environment(folder, has_path=has_path)
 
 
-def _handle_plan(newer: Plan, attempt: Attempt, training: Training) -> None:
+def _handle_plan(newer: Plan, attempt: Attempt, training: Training, loop: OwnLoop) -> None:
     """Exit on a stop request if no training hook would handle it. Files that the script saved are kept."""
     if newer.generation <= attempt.plan.generation:
         return
     if training.is_under_way or attempt.handles_notice():
         return
-    if not attempt.storage.is_remote:
+    if not attempt.storage.is_remote and not loop.is_under_way:
+        loop.forget_try()
         attempt.prepare_stop()
         _exit_stopped(newer, attempt)
-    threading.Thread(target=_upload_and_exit, args=(newer, attempt, training), name="stop", daemon=True).start()
+    threading.Thread(target=_stop_later, args=(newer, attempt, training, loop), name="stop", daemon=True).start()
 
 
-def _upload_and_exit(newer: Plan, attempt: Attempt, training: Training) -> None:
+def _stop_later(newer: Plan, attempt: Attempt, training: Training, loop: OwnLoop) -> None:
+    """Let an own loop stop with a checkpoint if it still makes steps. Otherwise upload the files, and exit."""
+    loop.wait_while_stepping()
+    if training.is_under_way or attempt.handles_notice():
+        return
+    loop.forget_try()
     attempt.prepare_stop()
-    wait_for_markers(attempt, "stopped")  # an early exit would fail the scripts of the ranks that are still uploading
+    if attempt.storage.is_remote:  # an early exit would fail the scripts of the ranks that are still uploading
+        wait_for_markers(attempt, "stopped")
     if not training.is_under_way:
         _exit_stopped(newer, attempt)
 
@@ -202,20 +224,10 @@ def _exit_stopped(newer: Plan, attempt: Attempt) -> NoReturn:
     os._exit(0)
 
 
-def _run(
-    attempt: Attempt,
-    folder: Path,
-    training: Training,
-    rendezvous: Rendezvous,
-    output: OutputParser,
-    preemption: PreemptionNotice,
+def _report_end(
+    attempt: Attempt, failure: Failure | None, training: Training, loop: OwnLoop, preemption: PreemptionNotice
 ) -> int:
-    try:
-        failure = _run_script(attempt, folder, output)
-    except Stopped:
-        return 0
-    finally:
-        rendezvous.release()
+    """Report the outcome of a script that has returned or raised, and return the exit code."""
     if preemption.is_noticed():  # whatever its exit code, the script may have left its work unfinished
         end_script()
         attempt.report_stopped()
@@ -225,15 +237,17 @@ def _run(
         upload.start()
         upload.join(FAILURE_UPLOAD_SECONDS)
         return _fail(attempt.channel, failure)
+    loop.finish()
     weights, checkpoint = training.finish()
     end_script()
+    weights, checkpoint = loop.save_final() or (weights, checkpoint)
     release_checkpoints(attempt)
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
     return 0
 
 
-def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure | None:
+def _run_script(attempt: Attempt, folder: Path, output: OutputParser, loop: OwnLoop) -> Failure | None:
     """Run the script to its end; return why it failed, if it did."""
     argv = attempt.work.script
     try:
@@ -243,6 +257,7 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
             with _warning_of_rerun(attempt):
                 running.run(argv, folder)
     except SystemExit as error:
+        loop.check_arrival("")
         if error.code not in (None, 0):
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
@@ -252,7 +267,9 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:
+        loop.check_arrival(repr(error))
         return _describe_failure(attempt, running.summarize_error(error), log_error(error, folder, is_script=True))
+    loop.check_arrival("")
     return None
 
 

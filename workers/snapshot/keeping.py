@@ -49,6 +49,10 @@ class RunPosition(Protocol):
     has_hooks: bool
     has_begun_training: bool
 
+    @property
+    def saves_within_step(self) -> bool:
+        """Whether a save includes a step that `step` does not count yet."""
+
 
 class CheckpointKeeper:
     """One rank's guard of all ranks' checkpoints. `run` identifies the run."""
@@ -210,7 +214,7 @@ class CheckpointKeeper:
 
     def _describe_save(self, name: str) -> SavedFile:
         """Return the entry of a save at the run's current position."""
-        step = self._count_steps(is_in_step=self._progress.has_hooks)
+        step = self._count_steps(is_in_step=self._progress.saves_within_step)
         before = [each.ordinal for each in (self._last_save, self.loaded) if each is not None and each.step == step]
         return replace(self._run, name=name, step=step, ordinal=max(before, default=0) + 1)
 
@@ -283,7 +287,7 @@ class CheckpointKeeper:
     def finish(self) -> None:
         """Release the files that the run has passed, now that the script has succeeded."""
         with self._working(), contextlib.suppress(OSError):
-            step = self._count_steps(is_in_step=self._progress.has_hooks)
+            step = self._count_steps(is_in_step=self._progress.saves_within_step)
             self._report_lost()
             self._drop([save for save in self._ahead if save.step <= step or self._is_duplicate(save)])
             for folder in (self._workdir / KEPT_FOLDER).glob(f"{ROLLBACKS}*"):

@@ -137,6 +137,20 @@ FEATURES = (
         },
     ),
     Feature(
+        "fast-forwarding a script's own loop",
+        {
+            "": "Tensor._item",
+            ".ops.composite.base": "_Grad",
+            ".common.seed": "_KERNEL_SEED",
+            ".nn:Cell": "_init_flag _is_check_and_refresh _params",
+        },
+        {
+            "Cell, _Grad and Tensor: calls and reads; Iterator: _col_names and _Iterator__ori_dataset": (
+                "workers.compute.internals.interception:probe_interception"
+            )
+        },
+    ),
+    Feature(
         "resuming a script's Model.train",
         {
             ".train:Model": """_train_process _train_dataset_sink_process _exec_preprocess _network _optimizer _loss_fn

@@ -72,6 +72,19 @@ class Bindings:
         used = set(map(locate_values, (*others, *self._parameters.values())))
         return {name: memory for name, memory in found.items() if not _contains_any(memory, used)}
 
+    def list_replaced(self, identities: Collection[int]) -> list[tuple[Parameter, Tensor]]:
+        """Return the memory that the parameters with these ids have lost but a graph uses, in order of first use."""
+        bound = {(id(item), address): item for key in self._addresses for item, address in self._list_bound(key)}
+        return [
+            (item, self._memory[address])
+            for (identity, address), item in bound.items()
+            if identity in identities and address in self._memory and locate_tensor(item) != address
+        ]
+
+    def list_memory(self) -> list[Tensor]:
+        """Return the tensors that keep the graphs' memory."""
+        return list(self._memory.values())
+
     def list_identities(self) -> set[int]:
         """Return the ids of the parameters that the graphs use."""
         return {id(item) for key in self._addresses for item in list_jit_parameters(key)}

@@ -1,5 +1,6 @@
 """Access to the parameters of a script's cells, and collectives over the script's own process group."""
 
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,11 @@ from workers.snapshot.graph import array_digest
 def joined() -> int:
     """Return the world size of the script's process group, or 1 if it has not called `init()`."""
     return int(get_group_size()) if GlobalComm.INITED else 1
+
+
+def wait_for_device() -> None:
+    """Wait until the operators that the script has launched are complete, including its collectives."""
+    ms.runtime.synchronize()
 
 
 def gather(values: Array) -> Array:
@@ -49,7 +55,7 @@ class Cells:
         """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
         self._cells += [cell for cell in cells if not any(cell is other for other in self._cells)]
         candidates = cells if are_networks else cells[:1]
-        indices = [self._add_network(cell) for cell in candidates if not _is_optimizer(cell)]
+        indices = [self._add_network(cell) for cell in candidates if not is_optimizer(type(cell))]
         if indices:
             self._main = indices[0]
         for path, item in self._list_paths():
@@ -170,9 +176,10 @@ def _is_identical(left: Array, right: Array) -> bool:
     return left is right or (left.dtype == right.dtype and array_digest(left) == array_digest(right))
 
 
-def _is_optimizer(cell: nn.Cell) -> bool:
+@functools.cache
+def is_optimizer(kind: type) -> bool:
     """Match by name, because nn.Optimizer and the base class of mint's optimizers are unrelated."""
-    return any(base.__name__ == "Optimizer" for base in type(cell).__mro__)
+    return any(base.__name__ == "Optimizer" for base in kind.__mro__)
 
 
 def to_array(item: ms.Tensor) -> Array:

@@ -11,7 +11,7 @@ import functools
 import pickle
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from types import FunctionType
-from typing import Any
+from typing import Any, Protocol
 
 import mindspore as ms
 import msgspec
@@ -50,6 +50,16 @@ class Compilation(msgspec.Struct, frozen=True):
     """The global generators that advanced during the compilation, which may have drawn a constant."""
 
 
+class Listener(Protocol):
+    """Follows the graphs of an own loop."""
+
+    def recording(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a graph is compiled."""
+
+    def note_use(self, key: str) -> None:
+        """Note that a graph is about to run."""
+
+
 class Compiler:
     """Passes the process's compilations to the current call's log, and to the detection of random operators."""
 
@@ -58,6 +68,7 @@ class Compiler:
         self.operators = RANDOM_OPERATORS
         self.cache = GraphCache(self)
         self.log: CompilationLog | None = None
+        self.listener: Listener | None = None
 
     def install(self) -> None:
         """Start observing."""
@@ -67,12 +78,18 @@ class Compiler:
     @contextlib.contextmanager
     def observe_compilation(self, lookup: Lookup, key: str) -> Iterator[None]:
         """See Observer."""
-        with self.operators.recording_graph(key), self.log.recording(lookup) if self.log else contextlib.nullcontext():
+        with (
+            self.operators.recording_graph(key),
+            self.log.recording(lookup) if self.log else contextlib.nullcontext(),
+            self.listener.recording(lookup, key) if self.listener else contextlib.nullcontext(),
+        ):
             yield
 
     def observe_use(self, key: str) -> None:
         """See Observer."""
         self.operators.record_use(key)
+        if self.listener is not None:
+            self.listener.note_use(key)
 
     def observe_jit_run(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
         """See Observer."""

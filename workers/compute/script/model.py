@@ -17,7 +17,6 @@ from mindspore.train import ModelCheckpoint
 
 from workers.compute.internals import training_loop
 from workers.compute.internals.training_loop import CHECKPOINT_DIRECTORY, CHECKPOINT_PREFIX
-from workers.compute.script.bindings import Bindings
 from workers.compute.script.cells import digest_batch, loss_of
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, seek, skip_batches
@@ -281,9 +280,8 @@ class Loop:
         self._manager.on_train_end(self._context)
 
 
-def watch(training: Training, bindings: Bindings, recall_prefix: Callable[[str, str, str], str]) -> None:
+def watch(training: Training, compiler: Compiler, recall_prefix: Callable[[str, str, str], str]) -> None:
     """Intercept every training call from now on. For `recall_prefix`, see FileTracker."""
-    compiler = Compiler(bindings)
     prefixes = Prefixes(recall_prefix)
     if training.wants_state:
         compiler.install()

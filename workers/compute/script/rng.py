@@ -8,7 +8,7 @@ import contextlib
 import functools
 import inspect
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import xxhash
@@ -68,6 +68,8 @@ class RandomOperators:
         self._compiled_unseeded: dict[str, str] = {}
         self._kinds: set[type] = set()
         self._random_kinds: set[type] = set()
+        self.observe: Callable[[Any, str, tuple[Any, ...]], None] | None = None
+        """Gets each random operator when it is "created", "called" with some inputs, or "compiled" into a graph."""
 
     def install(self) -> None:
         """Start recording, unless it has started."""
@@ -90,16 +92,19 @@ class RandomOperators:
                 self._latest = primitive  # examined later: a constructor sets the seeds after this call
             if name == "__call__" or (name == "__getattr__" and args == (CONVERSION_PROBE,)):
                 self._record_run(primitive)
+                if self.observe is not None:
+                    self.observe(primitive, "called" if name == "__call__" else "compiled", args)
+            elif name == "__init__" and self.observe is not None and type(primitive) in self._kinds:
+                self.observe(primitive, "created", ())
             return original(primitive, *args, **kwargs)
 
         setattr(kind, name, recorded)
 
     def _record_run(self, primitive: Any) -> None:
-        attributes = vars(primitive)
-        has_seed = any(attributes.get(name) not in (None, 0, -1) for name in SEED_ATTRIBUTES)
-        name = type(primitive).__name__
-        if not has_seed and attributes.get("keep_prob") != 1 and name != "Generator":  # its state is in parameters
-            self._unseeded = self._unseeded or name
+        # The state of Generator is in parameters.
+        is_stateless = vars(primitive).get("keep_prob") == 1 or type(primitive).__name__ == "Generator"
+        if not _has_seed(primitive) and not is_stateless:
+            self._unseeded = self._unseeded or type(primitive).__name__
 
     @contextlib.contextmanager
     def recording_graph(self, key: str) -> Iterator[None]:
@@ -164,6 +169,15 @@ def find_rounding() -> str:
 def digest_rngs() -> dict[str, str]:
     """Return a digest of the state of each global random number generator."""
     return {name: xxhash.xxh3_64_hexdigest(state) for name, state in read_rngs().items()}
+
+
+def is_seeded(primitive: Any) -> bool:
+    """Return whether a random operator's result depends on how often its kernel has run."""
+    return _has_seed(primitive) and vars(primitive).get("keep_prob") != 1
+
+
+def _has_seed(primitive: Any) -> bool:
+    return any(vars(primitive).get(name) not in (None, 0, -1) for name in SEED_ATTRIBUTES)
 
 
 def _subclasses(kind: Any) -> set[type]:

@@ -1,0 +1,260 @@
+"""Scripts with their own training loop: `train.py SHAPE`. Each makes three steps per epoch."""
+
+import ctypes
+import datetime
+import json
+import os
+import random
+import sys
+import time
+import uuid
+
+import mindspore as ms
+import mindspore.dataset as ds
+import numpy as np
+from kit import arrays, data, digest, point
+from mindspore import nn, ops
+
+EPOCHS = 8
+ms.set_seed(3)
+random.seed(3)
+
+
+def build(*layers, kind=nn.Adam):
+    net = nn.SequentialCell(nn.Dense(8, 6), nn.Tanh(), *layers, nn.Dense(6, 3)).set_train()
+    return net, kind(net.trainable_params(), 0.02)
+
+
+def keep(x):
+    return x
+
+
+def make_step(net, optimizer, change=keep):
+    criterion = nn.CrossEntropyLoss()
+
+    def forward(x, y):
+        return criterion(net(change(x)), y)
+
+    gradient = ms.value_and_grad(forward, None, optimizer.parameters)
+
+    def step(x, y):
+        loss, grads = gradient(x, y)
+        optimizer(grads)
+        return loss
+
+    return step
+
+
+def train(step, batches, after_epoch=lambda epoch: None):
+    losses = []
+    for epoch in range(EPOCHS):
+        for index, (x, y) in enumerate(batches()):
+            point(f"step-{epoch * 3 + index}")
+            losses.append(step(x, y))
+        print(f"epoch: {epoch}, loss is {losses[-1]}")
+        after_epoch(epoch)
+    return [float(loss) for loss in losses]
+
+
+def report(*nets, **more):
+    point("end")
+    with open(f"result-{os.environ.get('RANK_ID', '0')}.json", "w") as file:
+        json.dump({"weights": [digest(net.get_parameters()) for net in nets], **more}, file, default=repr)
+
+
+def run_simple(*layers, change=keep, wrap=keep, after_epoch=lambda epoch: None):
+    net, optimizer = build(*layers)
+    dataset = data()
+    report(net, losses=train(wrap(make_step(net, optimizer, change)), lambda: dataset, after_epoch))
+
+
+def tutorial():
+    """Validation, a plateau schedule, the best weights, an average, logs, seeded dropout and NumPy's generator."""
+    net, optimizer = build(nn.Dropout(p=0.3), nn.BatchNorm1d(6))
+    average = [item.clone() for item in net.trainable_params()]
+    step = make_step(net, optimizer, lambda x: x + ms.Tensor(np.random.randn(8), ms.float32) + ops.randn(8))
+    training, validation = data(), data(1)
+    state = {"best": float("inf"), "started": time.time(), "day": datetime.datetime.now(), "id": uuid.uuid4().hex}
+    libc = {"handle": ctypes.CDLL(None)._handle, "pid": os.getpid()}
+    os.makedirs("out", exist_ok=True)
+
+    def step_and_average(x, y):
+        loss = step(x, y)
+        for mean, item in zip(average, net.trainable_params(), strict=True):
+            ops.assign(mean, 0.9 * mean + 0.1 * item)
+        return loss
+
+    def validate(epoch):
+        net.set_train(False)
+        correct = sum((net(x).argmax(1) == y).asnumpy().sum() for x, y in validation)
+        loss = sum(nn.CrossEntropyLoss()(net(x), y) for x, y in validation)
+        net.set_train()
+        if loss < state["best"]:
+            state["best"] = loss
+            ms.save_checkpoint(net, "out/best.ckpt")
+        else:
+            ops.assign(optimizer.learning_rate, optimizer.learning_rate * 0.7)
+        log.write(f"{epoch} {correct} {loss.item():.6f} {random.random()}\n")
+
+    with open("out/log.txt", "a") as log:
+        losses = train(step_and_average, lambda: training, validate)
+    ms.load_param_into_net(net, ms.load_checkpoint("out/best.ckpt"))
+    report(net, losses=losses, average=digest(average), has_handle=bool(libc["handle"]))
+
+
+def gan():
+    """Two compiled updates per step, a constant that training has computed, and weight clipping with set_data."""
+    generator, critic = nn.Dense(8, 8), nn.Dense(8, 1)
+    critic.update_parameters_name("critic.")
+    optimizers = [nn.Adam(net.trainable_params(), 0.01) for net in (generator, critic)]
+    scale = {}
+
+    def generator_loss(z):
+        return -critic(generator(z)).mean()
+
+    def critic_loss(x, z):
+        return (critic(generator(z)) - critic(x)).mean()
+
+    fool = ms.value_and_grad(generator_loss, None, optimizers[0].parameters)
+    judge = ms.value_and_grad(critic_loss, None, optimizers[1].parameters)
+    scores = []
+
+    @ms.jit
+    def train_generator(z):
+        loss, grads = fool(z)
+        optimizers[0](grads)
+        return loss
+
+    @ms.jit
+    def train_critic(x, z):
+        loss, grads = judge(x, z)
+        optimizers[1](grads)
+        return loss
+
+    def step(x, y):
+        z = ms.Tensor(np.random.randn(8, 8), ms.float32)
+        return train_critic(x, z) + train_generator(z)
+
+    def after_epoch(epoch):
+        if epoch == 2:
+            factor = generator(ms.Tensor(arrays()[0])).std()
+
+            def score():
+                return generator.weight.sum() * factor
+
+            scale["score"] = ms.jit(score)
+            critic.weight.set_data(critic.weight.clip(-0.1, 0.1))
+        if epoch >= 2:
+            scores.append(scale["score"]().item())
+
+    dataset = data()
+    report(generator, critic, losses=train(step, lambda: dataset, after_epoch), scores=scores)
+
+
+class Source:
+    def __init__(self):
+        self.x, self.y = arrays()
+        self.rng = np.random.default_rng(0)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index] + np.float32(self.rng.random()), self.y[index]
+
+
+def graph_mode():
+    """A training cell in graph mode, and a source with its own generator."""
+    ms.set_context(mode=ms.GRAPH_MODE)
+    net, optimizer = build()
+    cell = nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)
+    dataset = ds.GeneratorDataset(Source(), ["x", "y"], shuffle=True).batch(8)
+    report(net, losses=train(cell, lambda: dataset))
+
+
+class Counting(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def construct(self, x):
+        self.calls += 1
+        return x * (1 + 1 / self.calls)
+
+
+def side_effects():
+    """A cell that counts its calls, NumPy batches, and output folders that must not exist."""
+    net, optimizer = build(Counting())
+    step = make_step(net, optimizer)
+    iterator = data().create_tuple_iterator(num_epochs=EPOCHS, output_numpy=True)
+    os.mkdir("run")
+
+    def save(epoch):
+        os.mkdir(f"run/{epoch}")
+        with open(f"run/{epoch}/weights.txt", "x") as file:
+            file.write(repr(net[0].weight.asnumpy().tolist()))
+
+    report(net, losses=train(lambda x, y: step(ms.Tensor(x), ms.Tensor(y)), lambda: iterator, save))
+
+
+def two_ranks():
+    from mindspore.communication import get_rank, init
+
+    init()
+    net, optimizer = build()
+    criterion = nn.CrossEntropyLoss()
+    gradient = ms.value_and_grad(lambda x, y: criterion(net(x), y), None, optimizer.parameters)
+    reduce = ops.AllReduce()
+
+    def step(x, y):
+        loss, grads = gradient(x, y)
+        optimizer(tuple(reduce(each) / 2 for each in grads))
+        return loss
+
+    def save(epoch):
+        if get_rank() == 0:
+            ms.save_checkpoint(net, f"epoch-{epoch}.ckpt")
+
+    dataset = data(num_shards=2, shard_id=get_rank())
+    report(net, losses=train(step, lambda: dataset, save))
+
+
+def add_noise(x):
+    return x + ops.standard_normal(x.shape)
+
+
+def compiled_noise():
+    run_simple(change=add_noise, wrap=ms.jit)
+
+
+def late_effect():
+    """The gradient function changes Python state only after the calls that are probed."""
+    state = {"epoch": 0, "late": 0}
+
+    def change(x):
+        if state["epoch"] >= 2:
+            state["late"] += 1
+        return x * (1 + 0.01 * state["late"])
+
+    run_simple(change=change, after_epoch=lambda epoch: state.update(epoch=epoch + 1))
+
+
+def hidden_state():
+    """The C library's generator, which only the witness can notice."""
+    libc = ctypes.CDLL(None)
+    run_simple(change=lambda x: x * (libc.lrand48() % 7 - 3))
+
+
+def own_resume():
+    net, optimizer = build(kind=nn.SGD)
+    first = int(ms.load_checkpoint("last.ckpt", net)["epoch"]) + 1 if os.path.exists("last.ckpt") else 0
+    step = make_step(net, optimizer)
+    for epoch in range(first, EPOCHS):
+        for index, (x, y) in enumerate(data()):
+            point(f"step-{epoch * 3 + index}")
+            step(x, y)
+        ms.save_checkpoint(net, "last.ckpt", append_dict={"epoch": epoch})
+    report(net)
+
+
+globals()[sys.argv[1]]()

@@ -1,0 +1,93 @@
+"""An interrupted own loop is fast-forwarded to its checkpoint, and ends with the files of plain MindSpore."""
+
+import functools
+import re
+import shutil
+
+import pytest
+
+from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
+from tests.support.eventually import eventually
+from workers.common.wire.reports import RESTART
+
+pytestmark = pytest.mark.mindspore
+
+LOOPS = ROOT / "tests/programs/scripts/loops"
+RANKS = {"two_ranks": 2}
+
+
+class LoopJob(Job):
+    def __init__(self, servers, folder, shape, **fields):
+        super().__init__(servers, folder, shape, RANKS.get(shape, 1), **fields)
+        shutil.copytree(LOOPS, self.workdir, dirs_exist_ok=True)
+
+    def steps(self):
+        """Return the steps, from 0, that the latest attempt has shown."""
+        return [int(step) for step in re.findall(r"POINT step-(\d+)", self.log.read_text())]
+
+    def texts(self):
+        return " ".join(record.name for record in self.events)
+
+    def run_to_verdict(self):
+        """Run an attempt that asks for a new generation, and return why."""
+        with self.launch() as (ranks, _):
+            eventually(lambda: ranks[0].report.failure or ranks[0].has_exited(), TIMEOUT_SECONDS)
+        failure = ranks[0].report.failure
+        assert getattr(failure, "kind", None) == RESTART, self.log.read_text()
+        return failure.summary
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with fork_servers(tmp_path_factory.mktemp("servers")) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def plain(servers, tmp_path_factory):
+    return functools.cache(lambda shape: LoopJob(servers, tmp_path_factory.mktemp(shape), shape).run_plain().files())
+
+
+@pytest.mark.parametrize("shape", ["tutorial", "gan", "graph_mode", "two_ranks"])
+def test_a_loop_resumes_after_a_kill_and_a_pause(servers, plain, tmp_path, shape):
+    job = LoopJob(servers, tmp_path, shape).run("kill", "step-11")
+    assert "fast-forwards" in job.texts()
+    job.run("pause", "step-17")
+    assert job.steps()[0] == 9, "it shows neither the steps before its checkpoint, nor step 8, which has begun there"
+    assert "bitwise" in job.texts()
+    job.run()
+    assert job.steps()[0] > 16
+    assert job.files() == plain(shape)
+    assert (job.report.result.steps, len(job.report.result.weights_sha256)) == (24, 64)
+
+
+def test_a_second_try_hides_the_earlier_outputs(servers, plain, tmp_path):
+    job = LoopJob(servers, tmp_path, "side_effects").run("kill", "step-13")
+    job.run_to_verdict()
+    job.run("kill", "step-19").run()
+    assert job.steps()[0] > 13
+    assert job.files() == plain("side_effects")
+
+
+@pytest.mark.parametrize(("shape", "cause", "tries"), [("late_effect", "late", 2), ("hidden_state", "step 14", 1)])
+def test_a_wrong_fast_forward_is_rerun(servers, plain, tmp_path, shape, cause, tries):
+    job = LoopJob(servers, tmp_path, shape).run("kill", "step-15")
+    assert cause in [job.run_to_verdict() for _ in range(tries)][-1]
+    assert job.run().steps()[0] == 0
+    assert job.files() == plain(shape)
+
+
+def test_a_script_that_resumes_itself_is_left_alone(servers, plain, tmp_path):
+    job = LoopJob(servers, tmp_path, "own_resume").run("kill", "step-13")
+    assert "last.ckpt" in job.run_to_verdict()
+    assert job.run().steps()[0] == 12
+    assert job.files() == plain("own_resume")
+
+
+@pytest.mark.parametrize(("resume", "first_step"), [("auto", 0), ("muster", 9)])
+def test_seeded_noise_in_a_graph_resumes_only_on_request(servers, plain, tmp_path, resume, first_step):
+    job = LoopJob(servers, tmp_path, "compiled_noise", resume=resume).run("kill", "step-11")
+    assert "seeded operator StandardNormal" in job.texts()
+    assert [record.kind for record in job.events] == ["rerun" if resume == "auto" else "resume"]
+    assert job.run().steps()[0] == first_step
+    assert (job.files() == plain("compiled_noise")) == (resume == "auto")

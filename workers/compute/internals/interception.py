@@ -1,0 +1,98 @@
+"""The private places at which a script calls MindSpore, reads a tensor or iterates over a dataset."""
+
+import functools
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from mindspore import Tensor, grad, nn, set_seed
+from mindspore.dataset.engine.iterators import Iterator
+from mindspore.ops.composite import base
+
+from workers.compute.internals.graph_cache import get_jit_executor
+
+Hook = Callable[..., Any]
+"""Takes the original function, followed by its arguments."""
+SCALAR_READS = "item", "_item", "tolist", "get_bytes", "__bool__", "__int__", "__float__", "__index__"
+TEXT_READS = "__str__", "__repr__"
+ARRAY_READS = "asnumpy", "numpy"
+"""On a CPU, the result shares the tensor's memory. `__array__` calls the first."""
+
+
+def intercept(undo: ExitStack, owner: Any, name: str, hook: Hook) -> None:
+    """Route the calls of a method through `hook`, until `undo` is closed."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def intercepted(*args: Any, **kwargs: Any) -> Any:
+        return hook(original, *args, **kwargs)
+
+    undo.callback(*((setattr, owner, name, original) if name in vars(owner) else (delattr, owner, name)))
+    setattr(owner, name, intercepted)
+
+
+def intercept_calls(undo: ExitStack, call_cell: Hook, call_function: Hook, call_gradient: Hook) -> None:
+    """Intercept cells, `jit` functions and PyNative gradients. `call_function` gets the function's name first."""
+
+    def call_executor(run: Hook, executor: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return call_function(executor.fn.__name__, run, executor, *args, **kwargs)
+
+    def make_gradient(make: Hook, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
+        run = make(operation, *args, **kwargs)
+        return functools.partial(call_gradient, run) if operation.pynative_ else run
+
+    intercept(undo, nn.Cell, "__call__", call_cell)
+    intercept(undo, get_jit_executor(), "__call__", call_executor)
+    for kind in (base._Grad, base.GradOperation):
+        intercept(undo, kind, "__call__", make_gradient)
+
+
+def intercept_reads(undo: ExitStack, read_value: Hook, read_array: Hook) -> None:
+    """Intercept the methods that give a tensor's value to Python."""
+    for name in (*SCALAR_READS, *TEXT_READS, *ARRAY_READS):
+        if hasattr(Tensor, name):
+            intercept(undo, Tensor, name, read_array if name in ARRAY_READS else read_value)
+
+
+def intercept_iterators(undo: ExitStack, start: Hook, advance: Hook) -> None:
+    """Intercept the constructor of dataset iterators, and their `__next__`."""
+    intercept(undo, Iterator, "__init__", start)
+    intercept(undo, Iterator, "__next__", advance)
+
+
+def leave_unstarted(iterator: Any, data: Any) -> None:
+    """Let an iterator whose constructor is skipped answer `get_col_names`."""
+    vars(iterator).update({"_col_names": None, "_Iterator__ori_dataset": data})
+
+
+def is_first_call(cell: nn.Cell) -> bool:
+    """Return whether a call is the first of a cell with parameters, which initializes them."""
+    return not (cell._is_check_and_refresh or cell._init_flag) and bool(cell._params)
+
+
+def get_operator_seeds() -> dict[Any, int]:
+    """Return the table from which MindSpore derives the seed of each new random operator."""
+    return sys.modules[set_seed.__module__]._KERNEL_SEED  # type: ignore[no-any-return]
+
+
+def probe_interception() -> bool:
+    """Return whether a gradient, its cell and the read of its result reach the hooks."""
+    seen = []
+
+    def note(kind: str) -> Hook:
+        def hook(run: Hook, /, *args: Any, **kwargs: Any) -> Any:
+            seen.append(kind)
+            return run(*args, **kwargs)
+
+        return hook
+
+    cell = nn.Dense(1, 1)
+    was_first = is_first_call(cell)
+    with ExitStack() as undo:
+        intercept_calls(undo, note("cell"), note("function"), note("gradient"))
+        intercept_reads(undo, note("value"), note("array"))
+        float(grad(cell)(Tensor([[1.0]])))
+    names = Iterator.get_col_names.__code__.co_names
+    has_attributes = {"_col_names", "_Iterator__ori_dataset"} <= set(names) and isinstance(get_operator_seeds(), dict)
+    return has_attributes and was_first and not is_first_call(cell) and {"gradient", "cell", "value"} <= set(seen)
