@@ -36,7 +36,7 @@ def judge_run(script, killed, plain):
     if killed.reruns:
         causes = [idiom.name for idiom in script.idioms if holds(idiom.reruns, script)]
         return LoopVerdict(script.seed, "rerun", ", ".join(causes), killed.reruns[0])
-    return LoopVerdict(script.seed, "agreed", ("after one kill", "after two kills")[len(killed.lines) - 2])
+    return LoopVerdict(script.seed, "agreed", f"in {len(killed.lines)} attempts")
 
 
 def compare_rerun(killed, plain):

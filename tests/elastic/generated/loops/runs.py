@@ -6,10 +6,12 @@ from dataclasses import dataclass, replace
 
 from tests.elastic.generated.outputs import NOT_COMPARED, read_folder
 from tests.elastic.generated.plain import ABSOLUTE, prepare_folder, run_workers
-from tests.resume.harness import Job
+from tests.resume.harness import TIMEOUT_SECONDS, Job, list_crashes
+from tests.support.eventually import eventually
 from tests.support.fork_servers import SERVERS
 from workers.common.wire.forks import Kind
 from workers.common.wire.protocol import Cadence
+from workers.common.wire.reports import RESTART
 
 RANK_SERVERS = replace(SERVERS, kind=Kind("tests.resume.entry", "tests.resume.entry"))
 COMPARED_LINE = re.compile(r"^(?:POINT |\[(?:step|end)\b).*", re.MULTILINE)
@@ -50,13 +52,31 @@ def run_killed(script, folder, points, checkpoint_steps):
     lines = []
     reruns = []
     for point in (*points, ""):
-        try:
-            job.run("kill" if point else "", point)
-        except AssertionError as error:
-            raise JobFailed(f"the attempt before {point or 'the end'}: {str(error)[-3000:]}") from error
-        lines.append(read_lines(job.log))
-        reruns += [event.name for event in job.events if event.kind == "rerun"]
+        is_restarting = True
+        while is_restarting:  # Muster limits the number of restarts
+            is_restarting, records = run_attempt(job, point)
+            reruns += [record.name for record in records if record.kind == "rerun"]
+            if printed := read_lines(job.log):
+                lines.append(printed)
     return Run(lines, read_files(job.workdir, folder / ABSOLUTE), tuple(reruns))
+
+
+def run_attempt(job, point):
+    """Run until a kill at the point, or to the end. Return whether a rank asked for a restart, and rank 0's records."""
+
+    def list_failures():
+        return [rank.report.failure for rank in ranks if rank.report.failure]
+
+    with job.launch(point) as (ranks, _):
+        eventually(
+            lambda: job.gate.exists() or list_failures() or list_crashes(ranks) or ranks[0].has_exited(),
+            TIMEOUT_SECONDS,
+        )
+    job.report = ranks[0].report
+    is_restarting = any(failure.kind == RESTART for failure in list_failures())
+    if not is_restarting and not (job.gate.exists() if point else job.report.state == "finished"):
+        raise JobFailed(f"no {point or 'end'}: {list_failures()}\n{job.log.read_text()[-3000:]}")
+    return is_restarting, ranks[0].records
 
 
 def read_lines(log):
