@@ -54,7 +54,7 @@ def batch_norm(script):
     add_network(script, "nn.BatchNorm1d(8, eps=1e-2)", has_bias=False)
 
 
-@NETWORK.idiom(0.6, differs=True, reruns=True)
+@NETWORK.idiom(0.6, differs=True, reruns=having("graph_mode", "jit_step"))
 def dropout(script):
     add_network(script, "nn.Dropout(p=0.2)")
 

@@ -235,7 +235,7 @@ def random_flip(script):
     script.add_to("before_step", "if flips.random() < 0.3:\n    x = -x")
 
 
-@AUGMENTATION.idiom(2, reruns=True)
+@AUGMENTATION.idiom(2)
 def operator_noise(script):
     script.add_to("before_step", "x = x + 0.1 * ops.standard_normal(x.shape)")
 
