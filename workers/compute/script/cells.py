@@ -55,7 +55,7 @@ class Cells:
         """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
         self._cells += [cell for cell in cells if not any(cell is other for other in self._cells)]
         candidates = cells if are_networks else cells[:1]
-        indices = [self._add_network(cell) for cell in candidates if not is_optimizer(type(cell))]
+        indices = [self._add_network(cell) for cell in candidates if not is_optimizer(cell)]
         if indices:
             self._main = indices[0]
         for path, item in self._list_paths():
@@ -176,9 +176,14 @@ def _is_identical(left: Array, right: Array) -> bool:
     return left is right or (left.dtype == right.dtype and array_digest(left) == array_digest(right))
 
 
-@functools.cache
-def is_optimizer(kind: type) -> bool:
+def is_optimizer(cell: nn.Cell) -> bool:
     """Match by name, because nn.Optimizer and the base class of mint's optimizers are unrelated."""
+    kind: Any = type(cell)
+    return _is_optimizer_class(kind)
+
+
+@functools.cache
+def _is_optimizer_class(kind: type) -> bool:
     return any(base.__name__ == "Optimizer" for base in kind.__mro__)
 
 

@@ -89,7 +89,7 @@ class OwnLoop:
         sizes = self._saved.log if self._saved else {}
         self._log = LogWriter(tracker.store, f"log-{attempt.rank}-{attempt.plan.generation}", sizes)
         played = read_log(tracker.store, sizes) if self._saved else None
-        self._recording = Recording(self, compiler, self._saved and self._saved.script, played)
+        self._recording = Recording(self, compiler, self._saved.script if self._saved else None, played)
         self._samples: Samples | None = None
         """Those of the restored state, until its witness has been judged."""
         self._pending: _Pending | None = None

@@ -16,6 +16,7 @@ from kit import arrays, data, digest, point
 from mindspore import nn, ops
 
 EPOCHS = 8
+ms.device_context.cpu.op_tuning.threads_num(1)  # with more, even plain MindSpore differs between runs
 ms.set_seed(3)
 random.seed(3)
 

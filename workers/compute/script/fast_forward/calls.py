@@ -108,7 +108,7 @@ class Calls:
         if is_first_call(cell):
             self._tape.is_new = self.has_new_cells = True
         # A forward pass with `set_grad` belongs to the gradient call that follows it.
-        self._has_trained = self._has_trained or is_optimizer(type(cell)) or (cell.requires_grad and cell.training)
+        self._has_trained = self._has_trained or is_optimizer(cell) or (cell.requires_grad and cell.training)
         return run(cell, *args, **kwargs)
 
     def _call_function(self, name: str, run: Callable[..., Any], executor: Any, /, *args: Any, **kwargs: Any) -> Any:

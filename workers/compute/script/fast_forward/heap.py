@@ -25,6 +25,7 @@ from mindspore import nn
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
 from workers.compute.script.fast_forward.tape import FRAMEWORK, SCALARS
 from workers.compute.script.objects import GLOBAL_RNGS
+from workers.numerics.state import Array
 from workers.snapshot.nodes import ATOMS, OUTPUT_ONLY, is_project_file, is_project_module, nested_code
 
 Children = Iterable[tuple[object, Any]]
@@ -93,7 +94,7 @@ def walk(roots: Children, skipped: Collection[object] = (), *, follows_globals: 
     queue = collections.deque((str(path), item, 0, True) for path, item in roots)
     while queue:
         path, item, owner, is_compared = queue.popleft()
-        kind = type(item)
+        kind: Any = type(item)
         if kind in SCALARS or issubclass(kind, (*ATOMS, np.ndarray)):
             if skipped and (id(item) in skipped or path in skipped):
                 heap.skipped.add(path)
@@ -127,7 +128,7 @@ def digest_value(item: Any) -> int:
     return digest_array(item, MAX_ELEMENTS)
 
 
-def digest_array(array: np.ndarray, limit: int) -> int:
+def digest_array(array: Array, limit: int) -> int:
     """Return a digest of an array's shape, and of about `limit` of its elements."""
     array = np.asarray(array)
     sample = array.flat[:: array.size // limit | 1] if array.size > 2 * limit else array
@@ -209,7 +210,7 @@ def _is_project_class(kind: type) -> bool:
 
 
 def _list_children(item: Any, *, follows_globals: bool) -> Children:
-    kind = type(item)
+    kind: Any = type(item)
     if kind is types.FunctionType:
         yield from _list_references(item, follows_globals=follows_globals)
     elif issubclass(kind, type):
@@ -264,8 +265,8 @@ def _list_contents(item: Any) -> Children:
     if issubclass(kind, dict):
         keys = list(dict.keys(item))
         for index, child in _select_entries(list(dict.values(item))):
-            is_named = type(index) is int and type(keys[index]) is str
-            yield (keys[index] if is_named else index), child
+            key = keys[index] if type(index) is int else index
+            yield (key if type(key) is str else index), child  # another key may be an address
     elif issubclass(kind, list | tuple | collections.deque):
         yield from _select_entries(list(item) if issubclass(kind, collections.deque) else item)
     elif issubclass(kind, set | frozenset):

@@ -1,11 +1,11 @@
 """The values that a script takes from outside Python: those of tensors, clocks and the system's entropy."""
 
-import copy
 import ctypes
 import datetime
 import functools
 import gc
 import os
+import pickle
 import random
 import resource
 import sys
@@ -168,10 +168,8 @@ class Reads:
                 tape.owner.refuse(compact("heard_resume_diverged", site))
             return inner.pop(0)[1]
         value = self._call_muted(read)
-        if isinstance(value, np.ndarray):
-            event, size = (site, value.copy()), value.nbytes
-        else:
-            event, size = ((site, copy.deepcopy(value)), len(value) * 9) if type(value) is list else ((site, value), 0)
+        kept, size = _copy_value(value)
+        event = site, kept
         if inner is None:
             tape.append(event, size)
         else:
@@ -187,6 +185,16 @@ class Reads:
         finally:
             self._tape.depth -= 1
             self.inner = inner
+
+
+def _copy_value(value: Any) -> tuple[Any, int]:
+    """Return a copy that the script cannot change, and its approximate size in bytes."""
+    if isinstance(value, np.ndarray):
+        return value.copy(), value.nbytes
+    if type(value) is list:
+        data = pickle.dumps(value)
+        return pickle.loads(data), len(data)  # noqa: S301 - a faster deep copy
+    return value, len(value) if type(value) in (bytes, str) else 0
 
 
 @functools.cache

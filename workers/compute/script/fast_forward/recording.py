@@ -272,8 +272,8 @@ def _select_networks(cells: Iterable[nn.Cell]) -> list[nn.Cell]:
     covered: set[int] = set()
     for cell in cells:
         members = [each for _, each in cell.cells_and_names()] if id(cell) not in covered else []
-        if not members or any(is_optimizer(type(each)) for each in members):
-            covered.update(map(id, members) if is_optimizer(type(cell)) else ())
+        if not members or any(is_optimizer(each) for each in members):
+            covered.update(map(id, members) if is_optimizer(cell) else ())
             continue
         covered.update(map(id, members))
         parameters = list(cell.get_parameters())
