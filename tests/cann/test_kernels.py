@@ -20,13 +20,9 @@ from tests.cann.worker import WorkerError
 
 def compare_cases(expected):
     """Return the error of each case that disagrees with the CPU, and the names of all launched kernels."""
-    import mindspore as ms
-
     from tests.cann.cases import CASES
     from tests.cann.comparisons import assert_close, evaluate
 
-    # With asynchronous launches, the cases around "layer norm" crash in about one of 20 new processes.
-    ms.runtime.launch_blocking()
     errors = {}
     with record() as trace:
         for name, case in CASES.items():
@@ -42,7 +38,6 @@ def test_every_kernel_runs_in_a_case_that_agrees_with_the_cpu(npu, tmp_path):
     saved = tmp_path / "expected"
     subprocess.run([sys.executable, "-m", "tests.cann.cases", saved], check=True, cwd=SOURCE)
     errors, launched = npu.call(compare_cases, pickle.loads(saved.read_bytes()))
-    npu.close()  # the other tests expect asynchronous launches
     assert errors == {}
     assert set(load_kernels()) - launched == set()
 
@@ -59,6 +54,21 @@ def compute_bits(name, is_strided):
 @pytest.mark.parametrize("name", ["sums", "products of matrices", "softmax", "packed causal attention"])
 def test_results_do_not_depend_on_addresses_or_strides(npu, name):
     assert npu.call(compute_bits, name, True) == npu.call(compute_bits, name, False)
+
+
+def fail_within_grad():
+    import mindspore as ms
+
+    ms.grad(lambda _: 1 / 0)(ms.Tensor(1.0))
+
+
+@pytest.mark.mindspore
+def test_an_error_within_grad_does_not_affect_the_next_call(npu):
+    """A nested gradient records its backward pass, which MindSpore cannot do for LayerNormGrad."""
+    expected = npu.call(compute_bits, "layer norm", False)
+    with pytest.raises(WorkerError, match="ZeroDivisionError"):
+        npu.call(fail_within_grad)
+    assert npu.call(compute_bits, "layer norm", False) == expected
 
 
 def run_expression(expression):

@@ -163,7 +163,10 @@ def record():
     """In a process that runs MindSpore on the emulator, yield a trace that holds the block's events after it ends."""
     import mindspore as ms
 
-    ms.mint.zeros(MARK_SHAPE)  # opens the device
+    # Open the device on this thread. MindSpore creates its device context without a lock, so a first operator's
+    # dispatch thread and the wait after it could each create one, and the second would free the first.
+    ms.runtime.synchronize()
+    ms.mint.zeros(MARK_SHAPE)  # the emulator creates the trace file
     ms.runtime.synchronize()
     trace = Trace([])
     with Path(os.environ["ASCEND_HOME_PATH"], f"emulator/traces/{os.getpid()}.jsonl").open() as file:

@@ -29,7 +29,7 @@ class WorkerError(Exception):
 
 
 class Worker:
-    """Starts on the first call, and again after a crash. Calls share MindSpore's global state.
+    """Starts on the first call, and again after a crash. Calls share MindSpore's state, except an open tape.
 
     With an empty `target`, the functions select MindSpore's device themselves. Those that start as a rank does also
     select the deterministic mode themselves, which MindSpore allows only once.
@@ -97,6 +97,9 @@ def run_and_exit(channel):
             connection.send((None, function(*arguments, **keywords)))
         except BaseException:  # noqa: BLE001 - pytest's failures are not Exceptions
             connection.send((traceback.format_exc(), None))
+        # An error within `ms.grad` leaves the tape open. Later tests' gradients would count as nested in it.
+        if ms.nn.cell._pynative_executor.grad_flag():
+            ms.nn.cell._pynative_executor.clear_res()
 
 
 if __name__ == "__main__":
