@@ -214,13 +214,15 @@ class Scaling(nn.TrainOneStepCell):
 
     def construct(self, x, y):
         value = self.network(x, y)
-        gradients = self.grad(self.network, self.weights)(x, y, ms.ops.full_like(value, {factor}))
-        self.optimizer(tuple(each / 256 for each in self.grad_reducer(gradients)))
+        gradients = self.grad(self.network, self.weights)(x, y, ms.ops.ones_like(value) * {factor})
+        self.optimizer(tuple(each / {factor} for each in self.grad_reducer(gradients)))
         return value
 
-matrices[0].register_hook(lambda gradient: gradient.clamp(-0.05, 0.05))
+matrices[0].register_hook(lambda gradient: {hook})
 ms.Model(Scaling(nn.WithLossCell(network, loss), optimizer)).train(1, data)
 """
+CLIPPING = "gradient.clamp(-0.05, 0.05)"
+NORMALIZING = "gradient * 1e-3 / gradient.square().sum().sqrt()"
 
 
 def write_project(tmp_path, ending):
@@ -247,15 +249,18 @@ def test_a_callback_that_changes_a_gradient_hook_is_refused(tmp_path, change):
         train_elastic(tmp_path, "--mode pynative", project=project)
 
 
-def test_a_clipping_hook_sees_the_loss_scale_in_any_attribute(tmp_path):
-    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=256.0, factor="self.factor"))
+@pytest.mark.parametrize(
+    ("attribute", "hook"), [("256.0", CLIPPING), ("ms.Tensor(1 / 256)", NORMALIZING)], ids=["float", "small_tensor"]
+)
+def test_a_clipping_hook_sees_the_loss_scale_in_any_attribute(tmp_path, attribute, hook):
+    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=attribute, factor="self.factor", hook=hook))
     run = train_elastic(tmp_path, "--mode pynative", workers=2, project=project, conformance="on")
     assert [check.outcome for check in run.result.conformance] == ["passed"]
     assert not any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
 
 
 def test_a_clipping_hook_under_a_literal_loss_scale_gets_a_warning(tmp_path):
-    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=1.0, factor=256.0))
+    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=1.0, factor=256.0, hook=CLIPPING))
     run = train_elastic(tmp_path, "--mode pynative", workers=2, project=project)
     assert any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
 

@@ -238,7 +238,8 @@ class CellSplitter:
         comparison = CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1))
         agreement = self._compare(comparison, stand_in.muster_scratch)
         if self._workers > 1 and not agreement.mutes_hooks:
-            scale, agreement = self._find_scale_of_hooks(stand_in, last, last_outputs) or (scale, agreement)
+            found = self._find_scale_of_hooks(stand_in, last, last_outputs)
+            scale, comparison, agreement = found or (scale, comparison, agreement)
         samples = list_samples(first[1:], (others[0] if _have_equal_shapes(first, others[0]) else first)[1:])
         if len(comparison.shapes) == 1 and self._ignores_shapes(first, *comparison.shapes):
             stand_in.muster_scratch.expect_shapes(*comparison.shapes)
@@ -270,16 +271,16 @@ class CellSplitter:
 
     def _find_scale_of_hooks(
         self, stand_in: StandIn, batch: Batch, outputs: Any
-    ) -> tuple[Parameter | float, Agreement] | None:
+    ) -> tuple[Parameter | float, CellComparison, Agreement] | None:
         """Return a number of the cell that explains the hooks' effect as the loss scale. Warn if there is none.
 
         Otherwise the hooks run again in the update, on the mean gradient, whereas a worker clips only its own.
         """
-        for scale in _list_numbers(self._cell):
+        for scale in _list_numbers(self._cell, self._weights):
             comparison = CellComparison(self._cell, stand_in, batch, outputs, _create_reader(scale, 1))
             found = run_uncompiled(comparison.compare)
             if isinstance(found, Agreement) and found.mutes_hooks:
-                return scale, found
+                return scale, comparison, found
         names = abridge([item.name for item in self._weights if item.hooks()])
         self.notes.append(Reason.of("elastic_hook_on_mean", where=self._where, names=names))
         return None
@@ -393,11 +394,18 @@ def _find_loss_scale(cell: nn.Cell) -> Parameter | float:
     return scale if isinstance(scale, Parameter) else float(scale) or 1.0
 
 
-def _list_numbers(cell: nn.Cell) -> list[Parameter | float]:
+def _list_numbers(cell: nn.Cell, weights: Sequence[Parameter]) -> list[Parameter | float]:
     """Return a cell's own attributes that could be a loss scale. Parameters come first, because they may change."""
-    parameters = [item for item in cell.get_parameters(expand=False) if item.size == 1]
-    numbers = (each for each in vars(cell).values() if type(each) in (int, float))
-    return [each for each in (*parameters, *dict.fromkeys(map(float, numbers))) if float(each) > 1]
+    trained = set(map(id, weights))
+    parameters = [item for item in cell.get_parameters(expand=False) if _is_scalar(item) and id(item) not in trained]
+    numbers = (float(each) for each in vars(cell).values() if _is_scalar(each) and not isinstance(each, Parameter))
+    return [each for each in (*parameters, *dict.fromkeys(numbers)) if 0 < float(each) < math.inf]
+
+
+def _is_scalar(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return bool(value.size == 1 and (value.is_floating_point() or value.dtype in (ms.int32, ms.int64)))
+    return isinstance(value, int | float | np.integer | np.floating) and not isinstance(value, bool)
 
 
 def _name_uniquely(parameters: list[Parameter]) -> list[Parameter]:
