@@ -2,8 +2,10 @@
 
 import argparse
 import multiprocessing
+import operator
 import os
 import threading
+from itertools import product
 from types import SimpleNamespace
 
 import numpy as np
@@ -190,11 +192,24 @@ def test_only_an_iterator_that_outlives_the_callback_is_named_in_a_warning():
 
 
 def test_a_large_array_and_its_views_are_read_only_in_callbacks():
+    """Muster recognizes the error by NumPy's message, which differs between the kinds of writes."""
+    from workers.compute.elastic.training_objects import is_protected_write
+
     reach, training = start(print)
-    for array in (reach.samples.large, reach.view):
-        with pytest.raises(ValueError, match="read-only"):
-            watch(training, lambda _, array=array: array[1].fill(1), reach)
+    writes = (
+        lambda row: row.fill(1),
+        lambda row: operator.setitem(row, 0, 1),
+        lambda row: operator.imul(row, 2),
+        lambda row: np.copyto(row, 1),
+        lambda row: row.put(0, 1),
+        lambda row: row.sort(),
+        np.random.default_rng(0).shuffle,
+    )
+    for array, write in product((reach.samples.large, reach.view), writes):
+        with pytest.raises(ValueError, check=is_protected_write):
+            watch(training, lambda _, array=array, write=write: write(array[1]), reach)
         assert array.flags.writeable
+    assert not is_protected_write(ValueError("I/O operation on closed file"))
 
 
 def test_data_that_no_callback_reaches_is_compared_only_between_epochs():

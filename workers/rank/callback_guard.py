@@ -9,6 +9,7 @@ from workers.common.messages.reason import Reason, abridge
 from workers.compute.elastic.adoption import AdoptedScript
 from workers.compute.elastic.modes import TrainingModes
 from workers.compute.elastic.objects import keep_memory
+from workers.compute.elastic.training_objects import is_protected_write
 from workers.compute.engine.model import Model
 from workers.numerics.state import State
 from workers.rank.checkpoints.resuming import digest_tensors
@@ -54,7 +55,7 @@ class CallbackGuard:
             try:
                 yield
             except ProgramError as error:
-                if self._training.protects_arrays and "read-only" in str(error):
+                if self._training.protects_arrays and is_protected_write(error):
                     raise ProgramError(Reason.of("elastic_callback_array", why=Reason.from_error(error))) from None
                 raise
         changed = [name for name, digest in digest_each(rank_state.state).items() if digest != before[name]]

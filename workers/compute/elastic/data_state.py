@@ -23,7 +23,12 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.elastic.observers import is_observing_callback
 from workers.compute.elastic.readings import MISSING, Change, Reading, list_changes, read_baseline, read_objects
-from workers.compute.elastic.training_objects import describe_outline, has_empty_slots, protecting_arrays
+from workers.compute.elastic.training_objects import (
+    describe_outline,
+    has_empty_slots,
+    is_protected_write,
+    protecting_arrays,
+)
 from workers.compute.script.objects import describe_references
 from workers.data.feed import UNSEEDED, Feed, are_equal
 from workers.data.generated import GeneratedRows, name_code
@@ -145,7 +150,7 @@ def _check_history(dataset: ScriptPipeline) -> None:
             _read_batches(dataset, history, seed)
             return not are_equal(_read_batches(dataset, numbers, 0), expected)
         except Exception as error:  # noqa: BLE001 - `_restore` cannot reopen a file, or reset an array
-            return None if "read-only" in str(error) else True
+            return None if is_protected_write(error) else True
 
     if not changes:
         return

@@ -403,3 +403,8 @@ def protecting_arrays(arrays: list[Array]) -> Iterator[None]:
     finally:
         for array in writable:
             array.flags.writeable = True
+
+
+def is_protected_write(error: BaseException) -> bool:
+    """Return whether an error reports a write to a read-only array. NumPy has no exception type for it."""
+    return "read-only" in str(error)
