@@ -4,6 +4,7 @@ A rank imports the block executor and the support for elastic scripts only if it
 many loaded modules to work with those of another release, and the rank would report the ImportError as the user's.
 
 A rank of 0.6.0 imports this module from the new files, so it may use only names and message codes of that release.
+It cannot share a reader with the task `read_release`, which also runs on nodes of releases that would lack the reader.
 """
 
 import runpy
