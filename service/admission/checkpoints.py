@@ -46,8 +46,11 @@ def explain_earlier_start(asked: StartFrom | None, start: Checkpoint, rows: Iter
 
 
 def explain_ignored_start(start: Checkpoint) -> list[Reason]:
-    """Return a warning if the checkpoint is of a script in dataset sink mode, which not even a new job resumes."""
-    status = start.manifest["head"].get("resume") or {}
+    """Return a warning if the checkpoint is of a script in dataset sink mode or an own loop, which no clone resumes."""
+    head = start.manifest["head"]
+    if "fast_forward" in head:  # the final weights; admission refuses the loop's other checkpoints
+        return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of("resume_own_loop_ignores_source"))]
+    status = head.get("resume") or {}
     has_sink_problem = status.get("problem") == compact(Code.HEARD_RESUME_SINK)  # 0.6.0 has only the problem
     if not status.get("is_sink", has_sink_problem):
         return []

@@ -24,8 +24,16 @@ OWN_RESUME_CODES = frozenset(
 """Parts of a decision which show that the script resumes itself."""
 UNHOOKED_CODES = frozenset({Code.HEARD_RESUME_OWN_LOOP, Code.HEARD_RESUME_REQUESTED})
 """Causes of a rerun with which no run starts from Muster's checkpoint."""
-PROOF_CODES = frozenset({Code.HEARD_RESUME_PROVED, Code.HEARD_RESUME_UNPROVED})
-"""Events about a past resume, which decide nothing about the next start."""
+PROOF_CODES = frozenset({Code.HEARD_RESUME_PROVED, Code.HEARD_RESUME_TRIED, Code.HEARD_RESUME_UNPROVED})
+"""Events about a past resume or trial, which decide nothing about the next start."""
+FAST_FORWARD_CODES = frozenset(
+    {
+        Code.HEARD_RESUME_FAST_FORWARDS,
+        Code.HEARD_RESUME_FAST_FORWARDS_INEXACT,
+        Code.HEARD_RESUME_FAST_FORWARDS_UNPROVED,
+    }
+)
+"""Decisions that come with the checkpoints of an own loop."""
 PRINT_DELAY_FACTOR = 1.5
 PRINT_DELAY_STEPS = 16
 """A loop that prints at time intervals, as tqdm does, may print its first step this much later than in another run."""
@@ -103,6 +111,8 @@ class Continuation:
     """Whether the restarted script is rerun after all if it differs from the one that the checkpoint describes."""
     rescale_warning: Reason = NOTHING
     """Why another number of ranks, which the spec allows, may rerun the script."""
+    end_of_saving: Reason = NOTHING
+    """The event with which an own loop has stopped saving. Its earlier checkpoints remain usable."""
     why: Reason = NOTHING
     """The cause of a rerun."""
     remedy: Reason = NOTHING
@@ -112,7 +122,7 @@ class Continuation:
     @property
     def is_resumable(self) -> bool:
         """Whether the job continues from the checkpoint that a stop saves."""
-        return not self.is_rerun and not self.is_undecided
+        return not (self.is_rerun or self.is_undecided or self.end_of_saving)
 
     def describe(self) -> Reason:
         """Say where the job continues, and which steps are lost."""
@@ -124,8 +134,8 @@ class Continuation:
             start = Reason.of("unless_script_differs", start=start)
         elif self.is_script and self.source is not Source.SCRIPT:  # Muster does not see every save and load
             start = Reason.of("unless_own_checkpoint", start=start)
-        if self.rescale_warning:
-            start = Reason.all([start, self.rescale_warning])
+        if warnings := [each for each in (self.rescale_warning, self.end_of_saving) if each]:
+            start = Reason.all([start, *warnings])
         if self.why:
             start = Reason.of("rerun_because", start=start, why=self.why)
         return Reason.all([start, self.remedy]) if self.remedy else start
@@ -144,7 +154,7 @@ class Continuation:
 
     def describe_stop(self) -> Reason:
         """Say what a training job loses if it saves and stops now, or return an empty message if it loses nothing."""
-        if self.is_rerun:
+        if self.is_rerun or self.end_of_saving:
             return Reason.of("after_stop", continuation=self.describe())
         return Reason.of(Code.STOP_UNDECIDED) if self.is_undecided else self.rescale_warning
 
@@ -165,6 +175,10 @@ def find_continuation(
     decisions = [each for each in decisions if kind_of(each.text) not in PROOF_CODES]
     if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
         decisions = [each for each in decisions if Code.HEARD_RESUME_OWN_LOOP not in kinds_in(each.text)]
+    ends = [each for each in decisions if Code.HEARD_RESUME_LAST_CHECKPOINT in kinds_in(each.text)]
+    if ends and ends[0] is decisions[0]:
+        resumed = replace(resumed, end_of_saving=get_argument(ends[0].text, "decision") or ends[0].text)
+    decisions = [each for each in decisions if each not in ends]
     rerun = _find_rerun(checkpoint, decisions)
     is_fast_forwarded = _is_fast_forwarded(decisions)
     if is_fast_forwarded:  # no other job has the log
@@ -219,7 +233,7 @@ def _continue_from_checkpoint(spec: JobSpec, reached_step: int, checkpoint: Late
 def _is_fast_forwarded(decisions: Sequence[ResumeDecision]) -> bool:
     """Return whether the latest usable checkpoint is that of an own loop, even if the script has been rerun since."""
     latest = next((each for each in decisions if not each.reruns), None)
-    return latest is not None and Code.HEARD_RESUME_FAST_FORWARD in kinds_in(latest.text)
+    return latest is not None and kind_of(latest.text) in FAST_FORWARD_CODES
 
 
 def _find_rerun(checkpoint: LatestCheckpoint | None, decisions: Sequence[ResumeDecision]) -> ResumeDecision | None:

@@ -16,6 +16,7 @@ import numpy as np
 
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
+from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.script.cells import joined, wait_for_device
 from workers.compute.script.compilations import Compiler
@@ -99,6 +100,8 @@ class OwnLoop:
         self._has_stopped = False
         self._is_busy = False
         self._is_save_owed = False
+        self._has_reconnected = False
+        self._has_noted_source = False
         self._peers_lost_at = 0.0
         self._first_step = 0
         self._boundaries = 0
@@ -308,14 +311,28 @@ class OwnLoop:
             self._is_busy = True
             try:
                 self._take_part(step, now)
+                self._has_reconnected = False
             except PeersLost:
-                self._peers_lost_at = now
-                self._give_up("")
+                self._handle_lost_peers(now)
             self._stepped_at = time.monotonic()
             self._is_busy = False
         elif self._peers_lost_at and now - self._peers_lost_at > PEERS_LOST_SECONDS:
             self._peers_lost_at = 0.0
             self._give_up(compact("heard_resume_ranks_apart"))
+
+    def _handle_lost_peers(self, now: float) -> None:
+        """Meet again at the next step, because a rank may have evaluated alone. Give up if that fails too."""
+        self._attempt.page.enter(Activity.IDLE, self._attempt.step)
+        if self._has_reconnected:
+            self._peers_lost_at = now
+            self._peers.close()
+            self._give_up("")
+            return
+        self._has_reconnected = True
+        self._peers.reconnect()
+        self._agreement = Agreement(self._gather, now)
+        self._pending = None
+        self._is_save_owed = True
 
     def _take_part(self, step: int, now: float) -> None:
         """Judge a witness, complete a checkpoint and begin the next one, at the same steps as the other ranks."""
@@ -404,12 +421,21 @@ class OwnLoop:
 
     def _announce(self) -> None:
         if inexactness := agree_on_reason(self._recording.inexactness, self._gather):
-            text = compact("heard_resume_inexact", inexactness)
+            text = compact(Code.HEARD_RESUME_FAST_FORWARDS_INEXACT, inexactness)
         elif randomness := agree_on_reason(self._recording.randomness, self._gather):
-            text = compact("heard_resume_fast_forwards_unproved", randomness)
+            text = compact(Code.HEARD_RESUME_FAST_FORWARDS_UNPROVED, randomness)
         else:
-            text = compact("heard_resume_fast_forwards")
+            text = compact(Code.HEARD_RESUME_FAST_FORWARDS)
+        self._note_ignored_source()
         self._attempt.announce(text, reruns=False)
+
+    def _note_ignored_source(self) -> None:
+        """Say that `start_from` has no effect. The first steps do not show that, as `script.resume` may follow them."""
+        attempt = self._attempt
+        if attempt.rank == 0 and attempt.is_inherited and attempt.counts_steps and not self._has_noted_source:
+            self._has_noted_source = True
+            why = Reason.of("resume_own_loop_ignores_source")
+            attempt.record_text("note", Reason.of("resume_source_ignored", step=attempt.start.step, why=why))
 
     def _judge(self, step: int, saved: LoopState, samples: Samples) -> None:
         self._samples = None
@@ -429,7 +455,7 @@ class OwnLoop:
         if attempt.verdict.problem and problem:
             attempt.announce(compact("heard_resume_left_alone", attempt.verdict.problem), reruns=True)
         elif problem and self._has_checkpoint:
-            attempt.announce(compact("heard_resume_last_checkpoint", problem), reruns=True)
+            attempt.announce(compact(Code.HEARD_RESUME_LAST_CHECKPOINT, problem), reruns=True)
         elif problem:
             is_forceable = problem == self._recording.inexactness
             attempt.announce(
@@ -447,6 +473,7 @@ class OwnLoop:
         self._spare.cancel()
         self._pending = None
         self._report_step(time.monotonic())
+        self._note_ignored_source()
         self._final = recording.read_networks()
 
     def save_final(self) -> tuple[str, int] | None:

@@ -20,6 +20,7 @@ import msgspec
 import psutil
 
 from workers.common import entry_points
+from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact, expand
 from workers.common.wire.forks import FIXED
 from workers.numerics.state import Array
@@ -77,7 +78,7 @@ class Spare:
                 store_verdict(self._attempt, verdict)
             self._problem = verdict.problem
             if not verdict.problem:
-                self._attempt.record_text("resume", expand(compact("heard_resume_tried")))
+                self._attempt.record_text("resume", expand(compact(Code.HEARD_RESUME_TRIED)))
         return self._problem
 
     def _try(self, state: LoopState, arrays: Mapping[str, Array], has_outside_calls: Callable[[], bool]) -> None:

@@ -140,10 +140,21 @@ def test_only_the_same_job_and_rank_count_continue_an_own_loop(least, most, resu
     ranks = Ranks(initial=2, min=least, max=most)
     spec = script().model_copy(update={"ranks": ranks, "resume": resume, "shards": None})
     saved = LatestCheckpoint(40, at(10), 2)
-    decisions = [ResumeDecision(False, Reason.of("heard_resume_fast_forward"), at(1))]
-    proof = ResumeDecision(False, Reason.of("heard_resume_proved", step=41), at(20))
-    found = find_continuation(spec, 40, saved, [proof, *decisions])
+    code = "heard_resume_fast_forwards" if resume == "auto" else "heard_resume_fast_forwards_inexact"
+    decisions = [ResumeDecision(False, Reason.of(code, why="x"), at(1))]
+    trial = ResumeDecision(False, Reason.of("heard_resume_tried"), at(20))
+    found = find_continuation(spec, 40, saved, [trial, *decisions])
     assert (found.step, found.is_resumable, found.clone_step) == (40, True, None)
     assert {"rescale_reruns" in kinds_in(text) for text in (found.describe(), found.describe_stop())} == {least < most}
     assert find_continuation(spec, 40, saved, [DROPOUT, *decisions]).clone_step is None
     assert find_continuation(spec, 40, saved, [RESUMES, *decisions]).clone_step == 40, "Model.train has taken over"
+
+
+def test_an_own_loop_that_has_stopped_saving_continues_from_its_last_checkpoint():
+    saves = ResumeDecision(False, Reason.of("heard_resume_fast_forwards"), at(1))
+    ends = with_own(decision("last_checkpoint", "ranks_apart", 20), "own_checkpoints_none")
+    found = find_continuation(script(), 90, SAVED, [ends, saves])
+    assert (found.source, found.step, found.is_resumable) == (Source.CHECKPOINT, 40, False)
+    assert {"loses_steps", "heard_resume_ranks_apart"} <= kinds_in(found.describe_stop())
+    saves_again = ResumeDecision(False, saves.text, at(30))
+    assert find_continuation(script(), 90, SAVED, [saves_again, ends, saves]).is_resumable

@@ -187,3 +187,5 @@ def test_no_other_job_starts_from_a_checkpoint_that_needs_a_fast_forward(bench, 
     saver.wait()
     answer = bench.operator.post(f"/v1/jobs/{source}/clone", json={"start_from": {"job": source}})
     assert (answer.is_success, list_codes(answer)) == (not is_fast_forward, ["resume_from_own_loop"] * is_fast_forward)
+    if not is_fast_forward:  # the final weights
+        assert "starts from step 0 instead of the checkpoint of step 4" in answer.json()["warnings"][0]
