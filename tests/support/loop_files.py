@@ -40,7 +40,8 @@ class Rank:
         self.files = FileTracker(self.job / "files", self.job / "resume", run.rank)
         self.loop = LoopFiles(self.files, root / f"scratch-{run.rank}", ())
         self.progress = SimpleNamespace(step=0, entered=0, has_hooks=True, has_begun_training=False)
-        self.keeper = CheckpointKeeper(self.files, run, self.progress, lambda _: None, lambda: 0)
+        self.progress.saves_within_step = True
+        self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warn, lambda: 0)
         self.checkpoint = self.job / f"checkpoint-{run.rank}"
         self.saved_step, self.saved = 0, FileState()
         if self.checkpoint.exists():
@@ -51,6 +52,9 @@ class Rank:
         """This file is new in Muster's storage, and must be real although the view covers the working directory."""
         with self.files.suspended(), (self.job / f"report-{self.run.generation}").open("a") as file:
             file.write(json.dumps(fields) + "\n")
+
+    def warn(self, reason):
+        self.report(warning=str(reason))
 
     def give_up(self, **fields):
         self.report(**fields)

@@ -97,6 +97,8 @@ class FileTracker:
         """The first output of an earlier attempt that the script has read."""
         self.is_private = False
         """Whether the process is in a private view of the files, where its accesses do not concern the real ones."""
+        self.is_rolling_back = False
+        """Whether Muster is undoing an own loop's changes, which are not the script's deletions."""
         self.view_lock = threading.Lock()
         """Held by a thread that needs the real files, to keep the process out of a view."""
 

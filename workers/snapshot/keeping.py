@@ -257,7 +257,7 @@ class CheckpointKeeper:
             if not kept.exists() or needs_copy:  # another rank may have been faster
                 self._warn_if_ahead(save, Reason.of("own_checkpoint_not_kept", path=save.name, why=error))
             return
-        if path.endswith(CHECKPOINT_SUFFIXES):
+        if path.endswith(CHECKPOINT_SUFFIXES) and not self._files.is_rolling_back:
             self._warn_if_ahead(save, Reason.of("own_checkpoint_kept", path=save.name, kept=self._name(str(kept))))
 
     def _link_all(self) -> None:

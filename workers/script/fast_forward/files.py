@@ -37,7 +37,7 @@ from workers.snapshot.continuing import continue_archive, locate_stream
 from workers.snapshot.files import MAX_COPY_BYTES, FileTracker, Version, read_stamp
 from workers.snapshot.keeping import KEPT_FOLDER, KEPT_SUFFIX, ROLLBACKS
 from workers.snapshot.nodes import is_open
-from workers.snapshot.saves import CHECKPOINT_SUFFIXES
+from workers.snapshot.saves import SaveJournal
 from workers.snapshot.streams import OPEN_STREAMS, find_streams
 
 EVENT_FILE = re.compile(r"tfevents\.[^/]*$")
@@ -283,7 +283,9 @@ class LoopFiles:
                 view.leave()
                 self._files.is_private = False
                 self._view = None
+                self._files.is_rolling_back = True
                 self._roll_back(later, current, barrier)
+                self._files.is_rolling_back = False
             summaries = self._copy_summaries(view)
             targets = self._match_event_files(opened, current) | summaries
             self._publish_start(view, {each.path for each in (*later, *current)} | set(map(str, targets)))
@@ -305,9 +307,12 @@ class LoopFiles:
         first = select_first(change for change in self._all if change.is_training)
         created = {path for path, version in first.items() if is_missing(version)}
         kept = self._files.workdir / KEPT_FOLDER / f"{ROLLBACKS}{self._files.rank}-{os.urandom(4).hex()}"
+        # `CheckpointKeeper` keeps these, and releases them earlier. It does not know a checkpoint that `cp` has made.
+        guarded = {save.name for save in SaveJournal(self._files.store, 0, 0).read_all()}
         with locked(lock):
             for version in (*later, *current):
-                self._keep_result(version, kept)
+                if self._name(version.path) not in guarded:
+                    self._keep_result(version, kept)
             self._restore(later)
         barrier()
         folders = created - {version.path for version in current if version.is_folder}
@@ -320,10 +325,10 @@ class LoopFiles:
         barrier()
 
     def _keep_result(self, version: Version, kept: Path) -> None:
-        """Keep a file that is ahead of its version. `CheckpointKeeper` keeps checkpoints, and releases them earlier."""
+        """Keep a file that is ahead of its version."""
         now = describe_entry(version.path)
         is_ahead = now.size >= 0 and (now.size, now.mtime_ns) != (version.size, version.mtime_ns)
-        if is_ahead and self._files.owns(version.path) and not version.path.endswith(CHECKPOINT_SUFFIXES):
+        if is_ahead and self._files.owns(version.path):
             target = kept / (self._name(version.path).lstrip("/") + KEPT_SUFFIX)
             target.parent.mkdir(parents=True, exist_ok=True)
             (shutil.move if version.size < 0 else shutil.copy2)(version.path, target)

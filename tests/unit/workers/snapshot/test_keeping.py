@@ -27,13 +27,19 @@ def install_hook():
     sys.addaudithook(lambda event, args: [observe(event, args) for observe in OBSERVERS])
 
 
+class Position(SimpleNamespace):
+    @property
+    def saves_within_step(self):
+        return self.has_hooks
+
+
 class Run:
     """One rank of one generation of a script that calls Model.train."""
 
     def __init__(self, generation, rank=0, ranks=1, entered=0, remote=()):
         OBSERVERS.clear()
         self.warnings = []
-        self.progress = SimpleNamespace(step=entered, entered=entered, has_hooks=True, has_begun_training=True)
+        self.progress = Position(step=entered, entered=entered, has_hooks=True, has_begun_training=True)
         self.files = FileTracker(Path(), Path("../resume"), rank)
         run = SavedFile("", generation, rank, ranks, 0, 0)
         self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warnings.append, lambda: 30, remote)

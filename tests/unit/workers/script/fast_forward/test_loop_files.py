@@ -9,10 +9,12 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from tests.support.loop_files import MEANINGLESS
+from workers.script import workspace
 from workers.script.fast_forward.outside_calls import OutsideCalls, parse_commands
 
 ROOT = Path(__file__).parents[5]
@@ -197,12 +199,25 @@ def test_results_that_are_ahead_are_kept_until_the_script_has_passed_them(tmp_pa
         save("last.ckpt", weights(step))
         Path(f"{step}.png").write_text(weights(step))
         Path("score.txt").write_text(str(step))
+        step == 5 and os.system("cp last.ckpt best.ckpt")
     """
-    files = read_files(run(tmp_path, source, [7, 4])[1])
+    _, killed = run(tmp_path, source, [7, 4])
+    files = read_files(killed)
+    assert not (killed / "storage/job/report-2").exists(), "a rollback causes no warning about the script"
     kept = {Path(name).stem: content for name, content in files.items() if name.endswith(".kept")}
     images = {f"{step}.png": f"weights {step}".encode() for step in (4, 5, 6)}
-    assert kept == images | {"last.ckpt": b"weights 6", "score.txt": b"6"}
+    assert kept == images | {"last.ckpt": b"weights 6", "best.ckpt": b"weights 5", "score.txt": b"6"}
     assert (files["last.ckpt"], files["score.txt"], "4.png" in files) == (b"weights 3", b"3", False)
+
+
+def test_a_mirror_is_not_uploaded_from_a_view(tmp_path, monkeypatch):
+    mirror = MagicMock(files=tmp_path / "files", resume=tmp_path / "resume", restore=lambda *_: False)
+    monkeypatch.setattr(workspace, "Mirror", lambda *_: mirror)
+    attempt = MagicMock(rank=0)
+    _, files = workspace.open_workspace(attempt)
+    for files.is_private in (True, False):
+        attempt.upload_files()
+        assert mirror.upload.called != files.is_private
 
 
 def test_an_event_file_with_a_new_name_continues_the_recorded_one(tmp_path):
