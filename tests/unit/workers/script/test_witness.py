@@ -1,5 +1,6 @@
 """The comparison of witnesses, and the verdicts that later attempts follow."""
 
+import contextlib
 import os
 
 import msgspec
@@ -10,6 +11,8 @@ from tests.unit.workers.script.test_script_training import Cells, Channel, enter
 from tests.unit.workers.script.test_scripts import among
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import kind_of
+from workers.common.storage.checkpoints.loading import load_newest
+from workers.common.storage.folder import FolderStorage
 from workers.common.wire.reports import RankReport
 from workers.script.training import Stopped
 from workers.script.verdicts import Verdict, restart_with, store_verdict
@@ -131,14 +134,17 @@ def run_ranks(folder, generation, updates, losses=(1, 1), last=3, **options):
     return among(len(updates), act)[0]
 
 
-@pytest.fixture
-def saved(tmp_path, monkeypatch):
-    """The storage of two ranks that have a checkpoint of step 2, with a witness of step 3."""
-
+@pytest.fixture(autouse=True)
+def restarts_raise(monkeypatch):
     def restart(attempt, verdict):
         raise Restart(verdict)
 
     monkeypatch.setattr("workers.script.proof.restart_with", restart)
+
+
+@pytest.fixture
+def saved(tmp_path):
+    """The storage of two ranks that have a checkpoint of step 2, with a witness of step 3."""
     run_ranks(tmp_path, 1, (1, 1))
     return tmp_path
 
@@ -197,3 +203,18 @@ def test_a_stop_makes_further_steps_only_if_they_are_quick_and_write_no_files(tm
     with pytest.raises(Stopped):
         mine.note(0, {})
     assert (channel.reported["step"], channel.reported["entered"]) == (1, 1)
+
+
+def test_a_stop_saves_nothing_until_the_resume_is_judged(tmp_path):
+    def stop_at_once(generation):
+        mine = start(tmp_path, generation, Cells(weight=0))
+        mine._attempt.channel.plan += 1
+        mine._attempt.channel.report = RankReport(step_seconds=0.1)
+        mine.resume()
+        with contextlib.suppress(Stopped):
+            for _ in range(99):
+                mine.note(0, {"loss": 1})
+        return load_newest(FolderStorage(tmp_path), "j", 100).step
+
+    assert stop_at_once(1) == 1
+    assert stop_at_once(3) >= 5, "the witness is of step 5"
