@@ -48,6 +48,22 @@ SERVICE_ROWS = (
         limit=Ratio(0.5),
     ),
     Row(
+        name="loop-recovery",
+        title="Own loop, recovery after 100,000 steps",
+        unit="s",
+        measurement="own_loop",
+        goal=30,
+        limit=Ratio(0.5),
+    ),
+    Row(
+        name="loop-step",
+        title="Own loop, recorded step",
+        unit="ms",
+        measurement="own_loop",
+        goal=Ratio(1.03),
+        limit=Ratio(1.15),
+    ),
+    Row(
         name="elastic-step",
         title="Elastic script, step",
         unit="s",

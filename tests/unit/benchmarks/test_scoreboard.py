@@ -56,8 +56,8 @@ def test_cells_show_ranges_the_ratio_and_the_distance_to_the_goal():
     assert cells == Cells("≤1×", "missed by 5 s", "15 s (14–17)", "10 s, TRL", "1.50×")
 
 
-def test_there_are_at_most_26_rows_and_each_has_a_measurement():
-    assert len(ROWS) <= 26
+def test_there_are_at_most_28_rows_and_each_has_a_measurement():
+    assert len(ROWS) <= 28
     assert all(importlib.util.find_spec(f"{command.PACKAGE}.{row.measurement}") for row in ROWS.values())
 
 
