@@ -21,7 +21,7 @@ from workers.compute.internals.selftest import FEATURES
 
 PACKAGES = ("api", "service", "workers")
 MAIN_GUARD = 'if __name__ == "__main__":'
-ADDED_SINCE_LATEST: set[str] = set()
+ADDED_SINCE_LATEST = {"workers/script/fast_forward/spare_main.py"}
 """The table's paths that the latest release lacks. A moved module does not belong here."""
 LOST_BEFORE_THE_TABLE = {"workers/conformance/reference/__main__.py"}
 """Release 0.4.0 removed it. A rank of 0.3.0 that starts it skips its conformance check."""

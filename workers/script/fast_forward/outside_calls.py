@@ -27,7 +27,7 @@ from workers.snapshot.saves import MINDSPORE_SUFFIXES
 TENSOR_SUFFIXES = (*MINDSPORE_SUFFIXES, ".mindir", ".onnx", ".air")
 SOCKET_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
 OWN_PACKAGES = "mindspore", __name__.partition(".")[0]
-HOOK_MODULES = frozenset({__name__, f"{__package__}.changes", f"{__package__}.observer"})
+HOOK_FILES = frozenset(str(Path(__file__).with_stem(stem)) for stem in ("outside_calls", "changes", "observer"))
 SHELLS = frozenset({"sh", "bash", "dash"})
 QUERIES = frozenset({"npu-smi", "nvidia-smi", "ldconfig", "fc-list"})
 """Programs that change no file, even if they ignore the view."""
@@ -49,7 +49,7 @@ def find_caller() -> str:
     while frame := frame.f_back:
         module = str(frame.f_globals.get("__name__"))
         package = module.partition(".")[0]
-        is_hook = module in HOOK_MODULES or module.endswith(".snapshot.streams")
+        is_hook = frame.f_code.co_filename in HOOK_FILES or module.endswith(".snapshot.streams")
         if not is_hook and package not in sys.stdlib_module_names:
             return package
     return ""

@@ -19,6 +19,8 @@ def capture(folder, generation=1):
         plan=SimpleNamespace(members=[0], generation=generation),
         storage=open_storage(str(folder)),
         has_hooks=False,
+        counts_steps=False,
+        expects_steps=False,
         enter=lambda step: None,
         announce_own_loop=lambda: None,
         report_step=lambda step, epoch, metrics: reports.append((step, epoch, metrics["loss"])),

@@ -69,7 +69,8 @@ class Recording:
         self._calls = Calls(self.tape, self._reads, self._batches, self._graphs)
         self._calls.on_training = self._compare_start
         self._undo = ExitStack()
-        self._incidental: set[tuple[str, int | None, int | None]] = set()
+        self._incidental: dict[tuple[str, int], int] = {}
+        """The first attempt's value for each name and value that differs from the start."""
         self._parameters: dict[str, ms.Tensor] = {}
         self._next_walk = 0.0
         self.networks: list[nn.Cell] = []
@@ -138,8 +139,14 @@ class Recording:
             is_reordered = not {recorded[path] for path in paths}.isdisjoint(values[path] for path in paths)
             if len(paths) <= MAX_INCIDENTAL and not is_reordered:
                 scalars = (path for path in paths if path not in heap.arrays)
-                self._incidental = {(_name(path), recorded[path], values[path]) for path in scalars}
+                self._incidental = {(_name(path), values[path]): recorded[path] for path in scalars}
         return values
+
+    def _select_values(self, heap: Heap) -> dict[str, int]:
+        values = heap.select_compared()
+        if not self._incidental:
+            return values
+        return {path: self._incidental.get((_name(path), value), value) for path, value in values.items()}
 
     def capture(self) -> Capture:
         """Copy the state, and store the log up to it."""
@@ -165,7 +172,7 @@ class Recording:
             "step": calls.step,
             "site": calls.next_site,
             "sites": {site: asdict(facts) for site, facts in calls.sites.items()},
-            "values": heap.select_compared(),
+            "values": self._select_values(heap),
             "skipped": heap.skipped,
             "tensors": tensors,
             "unreached": set(map(_digest_tensor, list_unreached(heap.tensors.values()))),
@@ -224,9 +231,9 @@ class Recording:
     def _check_python(self, saved: Mapping[str, Any]) -> None:
         """This follows the restore, because an array may share a tensor's memory."""
         heap = self._walk(saved["skipped"])
-        values = heap.select_compared()
+        values = self._select_values(heap)
         for path in list_differences(saved["values"], values):
-            if (_name(path), saved["values"].get(path), values.get(path)) not in self._incidental:
+            if saved["values"].get(path) != heap.values.get(path):
                 self.tape.distrust(compact("heard_resume_other_state", path))
         reached = [*heap.tensors.values(), *self._compiler.bindings.list_memory()]
         for is_last_try in (False, True):
