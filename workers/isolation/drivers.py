@@ -1,4 +1,15 @@
-"""The files of the accelerators' drivers and of CANN that a team's ranks need."""
+"""The files of the accelerators' drivers and of CANN that a team's ranks need.
+
+File permissions cannot separate the NPUs of a node, by these rules of Ascend's driver for the 910B (`pbl/uda` in
+gitcode.com/cann/driver). The emulator follows the first three.
+
+- In a container, the library opens every `/dev/davinciN`, and fails at the first refusal (`uda_dev_access`).
+- On a host, a process that cannot write some of the files gets the others numbered from 0 (`uda_setup_ns_node`). A
+  rank's number would depend on its team's other ranks.
+- A forked child gets the whole node's numbers again (`uda_find_ns_node`), so any job could still reach every NPU.
+- An NPU belongs to the first unprivileged mount namespace that opens it (`uda_occupy_dev_by_ns`). A private `/dev` for
+  each rank would conflict with the node's own container.
+"""
 
 import errno
 import grp

@@ -2,6 +2,10 @@
 
 The leader stores the callbacks' state together with their files. Its successor loads both, and catches up with the
 recorded outputs of the later steps. Each checkpoint has a copy of both, to which a restart returns (script_files.py).
+
+The training state has the cell's outputs of the last 2,048 steps, so the callbacks' state need not be stored at every
+step. It is stored at once after a callback that could not be repeated with later weights: one that ends an epoch, takes
+0.25 s, or passes a cell or parameter to any function.
 """
 
 # ruff: noqa: E402

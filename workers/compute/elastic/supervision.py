@@ -5,6 +5,15 @@ result, so a *trial* runs the update on other values, compares the state, and un
 
 On an NPU, trials overwrite and restore the step's own gradients. These are views, whose offsets a compiled graph also
 applies to any other input.
+
+- Trials are periodic, because a round takes up to eight updates and a copy of the state. They miss what a cell does
+  only between two rounds. Since they are undone, a joining rank may make them in other steps.
+- With several workers, the loss may not decide the update, because each worker would see its own. If trials with
+  extreme losses show that it can, every step is tried with each worker's loss, and the job is refused once one gives
+  another state. A compiled cell with a `raise` or `assert` statement is always tried this way, because a graph cannot
+  run again after an exception. A dependence that first appears in a later round is refused, since the steps before it
+  are in doubt. So is a decision on an all-reduced loss, once the workers' own losses would decide differently.
+- A call after the optimizer gives 0, and is refused if it would change batch statistics.
 """
 
 import dis
