@@ -39,6 +39,7 @@ ERROR_SECTIONS = {
     "conformance.json": "The conformance check",
     "doctor.json": "The checks of `muster doctor`",
     "scripts.json": "Running and resuming scripts",
+    "fast_forward.json": "Fast-forward of custom training loops",
     "elastic.json": "Elastic scripts",
     "launch.json": "`muster launch`",
     "finetuning.json": "Fine-tuning: models, weights and text data",

@@ -1,7 +1,7 @@
 """A trial fast-forward to an own loop's first checkpoint, in a spare process, while the rank keeps training.
 
 The user thus learns in the first minutes whether a restart would resume. The process never leaves its private view.
-An accelerator has no room for it, and several ranks would need a second process group.
+An accelerator has no memory for it, and several ranks would need a second process group.
 """
 
 import os
