@@ -307,15 +307,16 @@ def _describe_function(function: types.FunctionType) -> Node:
     links: dict[str, Any] = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
     links |= {"__defaults__": function.__defaults__, "__kwdefaults__": function.__kwdefaults__}
     if is_project_file(code.co_filename):
-        names = _operands(code, "_GLOBAL")
+        names = list_operands(code, "_GLOBAL")
         if "globals" in names:
             names += tuple(name for name in namespace if not name.startswith("__"))
         links |= {name: Global(namespace, name) for name in names}
-        links |= {f"import {name}": sys.modules.get(name) for name in _operands(code, "IMPORT_NAME")}
+        links |= {f"import {name}": sys.modules.get(name) for name in list_operands(code, "IMPORT_NAME")}
     return Node((attributes(vars(function), lambda name: not name.startswith("__")),), links)
 
 
 @functools.cache
-def _operands(code: types.CodeType, opcode_suffix: str) -> tuple[str, ...]:
+def list_operands(code: types.CodeType, opcode_suffix: str) -> tuple[str, ...]:
+    """Return the operands of some instructions, such as the global variables that the code uses for "_GLOBAL"."""
     instructions = (each for part in nested_code(code) for each in dis.get_instructions(part))
     return tuple(dict.fromkeys(each.argval for each in instructions if each.opname.endswith(opcode_suffix)))

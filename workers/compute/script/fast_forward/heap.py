@@ -26,7 +26,7 @@ from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attribut
 from workers.compute.script.fast_forward.tape import FRAMEWORK, SCALARS
 from workers.compute.script.objects import GLOBAL_RNGS
 from workers.numerics.state import Array
-from workers.snapshot.nodes import ATOMS, OUTPUT_ONLY, is_project_file, is_project_module, nested_code
+from workers.snapshot.nodes import ATOMS, OUTPUT_ONLY, is_project_file, is_project_module, list_operands
 
 Children = Iterable[tuple[object, Any]]
 OPAQUE = (
@@ -255,7 +255,7 @@ def _list_references(function: types.FunctionType, *, follows_globals: bool) -> 
         yield from ((name, child) for child in gc.get_referents(cell))
     if _is_project_function(function):
         yield "defaults", (function.__defaults__, function.__kwdefaults__)
-        names = {name for each in nested_code(code) for name in each.co_names} if follows_globals else ()
+        names = list_operands(code, "_GLOBAL") if follows_globals else ()
         yield from ((name, function.__globals__[name]) for name in sorted(names) if name in function.__globals__)
 
 
