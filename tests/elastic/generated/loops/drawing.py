@@ -43,4 +43,7 @@ def draw_script(seed):
 
 def draw_kills(script):
     rng = random.Random(f"{script.seed} kill")
-    return Kills(tuple(sorted(rng.random() for _ in range(rng.randint(1, 2)))), checkpoint_steps=rng.randint(2, 5))
+    progress = tuple(sorted(rng.random() for _ in range(rng.randint(1, 2))))
+    # Muster sees no gradient in a graph, so accumulation may count fewer steps, and must still have a checkpoint.
+    has_fewer_steps = script.has("accumulation") and script.has("jit_step")
+    return Kills(progress, checkpoint_steps=2 if has_fewer_steps else rng.randint(2, 5))

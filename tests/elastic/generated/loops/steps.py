@@ -154,7 +154,7 @@ def accumulation(script):
         def train_step(x, y):
             loss, gradients = micro_step(x, y)
             pending.append(gradients)
-            if len(pending) == {script.rng.randint(2, 3)}:
+            if len(pending) == {2 if script.has("jit_step") else script.rng.randint(2, 3)}:
                 optimizer(tuple(sum(each) / len(each) for each in zip(*pending)))
                 pending.clear()
             return loss
