@@ -14,6 +14,7 @@ from workers.compute.script.aliases import CallObjects
 from workers.compute.script.cells import Cells
 from workers.compute.script.state import CallState
 from workers.script import agreement, rank
+from workers.script.fast_forward import loop, spare
 
 
 def keep_fields(*names):
@@ -42,6 +43,8 @@ def run_and_exit(channel):
             restore_tensor = cells.restore_tensor
             cells.restore_tensor = lambda tensor, values, in_place=True: restore_tensor(tensor, values, in_place=False)
         rank.OWN_LOOP_SECONDS = float(os.environ.get("OWN_LOOP_SECONDS", "3600"))
+        spare.DELAY_SECONDS = float(os.environ.get("SPARE_DELAY_SECONDS", "3600"))
+        loop.MAX_LOG_GIB = int(os.environ.get("MAX_LOG_GIB", loop.MAX_LOG_GIB))
         rank.run_and_exit(channel)
     # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.
     sys.argv = ["train.py", os.environ["PLAIN_SHAPE"]]

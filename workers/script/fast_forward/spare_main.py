@@ -25,8 +25,6 @@ from workers.script.witness import Samples, sample_state
 from workers.snapshot.files import FileTracker
 from workers.snapshot.streams import OPEN_STREAMS
 
-NICENESS = 10
-
 
 class Trial:
     """Fast-forwards a script to a checkpoint, and trains on to its witness."""
@@ -112,5 +110,4 @@ class Trial:
 
 
 if __name__ == "__main__":
-    os.nice(NICENESS)
     Trial(Path(sys.argv[1]), hides_outputs=sys.argv[2] == "1").run()

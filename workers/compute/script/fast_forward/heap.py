@@ -23,6 +23,7 @@ import xxhash
 from mindspore import nn
 
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
+from workers.compute.script import running
 from workers.compute.script.fast_forward.tape import FRAMEWORK, SCALARS
 from workers.compute.script.objects import GLOBAL_RNGS
 from workers.numerics.state import Array
@@ -44,6 +45,13 @@ MAX_ENTRIES = 1000
 SAMPLED_ENTRIES = 100
 MAX_ELEMENTS = 1 << 20
 """A larger array is sampled."""
+_EARLIER_MODULES: dict[str, Any] = {}
+
+
+def exclude_loaded_modules() -> None:
+    """Call before the script starts. What the process has imported so far depends on how it was started."""
+    _EARLIER_MODULES.update(sys.modules)
+    gc.freeze()  # as the fork server does, which hides MindSpore's own tensors from `list_unreached`
 
 
 @dataclass(slots=True)
@@ -147,12 +155,13 @@ def has_value(tensor: ms.Tensor) -> bool:
 def list_script_roots() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the script's modules and running functions."""
     for name, module in sorted(sys.modules.copy().items()):
-        if type(module) is types.ModuleType and not name.startswith(OPAQUE) and is_project_module(module):
+        is_new = type(module) is types.ModuleType and _EARLIER_MODULES.get(name) is not module
+        if is_new and is_project_module(module):
             prefix = "" if name == "__main__" else f"{name}."
             yield from ((prefix + key, item) for key, item in vars(module).copy().items() if not key.startswith("__"))
     frames = []
     frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
+    while (frame := frame and frame.f_back) and frame.f_code is not running.run.__code__:
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED and not frame.f_code.co_filename.startswith(FRAMEWORK):
             frames.append(frame)
     counts = collections.Counter[str]()

@@ -21,6 +21,7 @@ from workers.compute.script.fast_forward.graphs import Graphs
 from workers.compute.script.fast_forward.heap import (
     Heap,
     digest_value,
+    exclude_loaded_modules,
     has_value,
     list_differences,
     list_script_roots,
@@ -78,6 +79,7 @@ class Recording:
 
     def install(self) -> None:
         """Start observing the script."""
+        exclude_loaded_modules()
         self._reads.install(self._undo)
         self._batches.install(self._undo)
         self._calls.install(self._undo)
