@@ -17,6 +17,8 @@ from mindspore import nn, ops
 
 EPOCHS = 8
 ms.device_context.cpu.op_tuning.threads_num(1)  # with more, even plain MindSpore differs between runs
+if sys.argv[1] not in ("gan", "side_effects"):  # the others take a fraction of the time without the launch threads
+    ms.runtime.launch_blocking()
 ms.set_seed(3)
 random.seed(3)
 
