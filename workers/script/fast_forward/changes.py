@@ -16,7 +16,7 @@ from time import CLOCK_REALTIME, clock_gettime_ns
 import msgspec
 
 from workers.overlay.view import list_library_folders
-from workers.script.fast_forward.outside_calls import OWN_PACKAGES, TENSOR_SUFFIXES, find_caller
+from workers.script.fast_forward.outside_calls import MUSTER_FOLDER, TENSOR_SUFFIXES, find_caller
 from workers.snapshot.files import FileTracker, Version, read_stamp
 from workers.snapshot.keeping import KEPT_FOLDER
 from workers.snapshot.saves import CHECKPOINT_SUFFIXES
@@ -142,7 +142,7 @@ class ChangeJournal:
         if not self._temporary.isdisjoint([path, *map(str, Path(path).parents)]):
             return path.endswith(TENSOR_SUFFIXES)  # a fast-forward cannot find it again, which is a mismatch
         if path.startswith(self._shared):  # a script reaches these folders with a path like ../output
-            return find_caller() != OWN_PACKAGES[1]
+            return find_caller() != MUSTER_FOLDER
         return not path.startswith(self._ignored)
 
     def add(self, path: str, *, destroys: bool, is_unlinked: bool = False, is_renamed: bool = False) -> None:

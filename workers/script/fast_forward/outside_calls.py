@@ -26,7 +26,9 @@ from workers.snapshot.saves import MINDSPORE_SUFFIXES
 
 TENSOR_SUFFIXES = (*MINDSPORE_SUFFIXES, ".mindir", ".onnx", ".air")
 SOCKET_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
-OWN_PACKAGES = "mindspore", __name__.partition(".")[0]
+MUSTER_FOLDER = f"{Path(__file__).parents[2]}/"
+"""Stands for Muster's package, which gives up its name if the script has a package named `workers`."""
+OWN_PACKAGES = "mindspore", MUSTER_FOLDER
 HOOK_FILES = frozenset(str(Path(__file__).with_stem(stem)) for stem in ("outside_calls", "changes", "observer"))
 SHELLS = frozenset({"sh", "bash", "dash"})
 QUERIES = frozenset({"npu-smi", "nvidia-smi", "ldconfig", "fc-list"})
@@ -51,7 +53,7 @@ def find_caller() -> str:
         package = module.partition(".")[0]
         is_hook = frame.f_code.co_filename in HOOK_FILES or module.endswith(".snapshot.streams")
         if not is_hook and package not in sys.stdlib_module_names:
-            return package
+            return MUSTER_FOLDER if frame.f_code.co_filename.startswith(MUSTER_FOLDER) else package
     return ""
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.loop_files import MEANINGLESS
 from workers.script import workspace
-from workers.script.fast_forward.outside_calls import OutsideCalls, parse_commands
+from workers.script.fast_forward.outside_calls import OWN_PACKAGES, OutsideCalls, find_caller, parse_commands
 
 ROOT = Path(__file__).parents[5]
 PRELUDE = """
@@ -346,3 +346,12 @@ def test_a_program_that_could_do_harm_is_a_problem(tmp_path, monkeypatch, comman
     calls.observe_change("/a.ckpt" if has_saved else "/a.txt")
     calls.observe_commands(parse_commands("os.system", (command.encode(),)))
     assert calls.problem == (program and f"heard_resume_runs_program:{program}")
+
+
+@pytest.mark.parametrize(
+    ("module", "file", "is_own"),
+    [("workers.upload", "/job/workers/upload.py", False), ("renamed.script", workspace.__file__, True)],
+)
+def test_a_package_named_workers_may_be_the_scripts(module, file, is_own):
+    caller = eval(compile("find_caller()", file, "eval"), {"__name__": module, "find_caller": find_caller})
+    assert (caller in OWN_PACKAGES) == is_own
