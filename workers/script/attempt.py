@@ -50,11 +50,13 @@ class Verdict(msgspec.Struct, frozen=True):
     """Whether the script resumes itself."""
     hides_outputs: bool = False
     """Whether a fast-forward hides the files that earlier attempts have created."""
+    is_about_loop: bool = False
+    """Whether it concerns only the own loop, and not a `Model.train` call or `script.resume` loop that follows."""
 
     def merge(self, later: "Verdict") -> "Verdict":
         """Combine this verdict with a later one. The first problem stays."""
         first = self if self.problem else later
-        return Verdict(first.problem, first.is_left_alone, self.hides_outputs or later.hides_outputs)
+        return msgspec.structs.replace(first, hides_outputs=self.hides_outputs or later.hides_outputs)
 
 
 @dataclass(slots=True)
@@ -75,6 +77,8 @@ class Attempt:
     """Uploads the node's changes to the working directory, unless that is in a shared folder."""
     verdict: Verdict = field(init=False)
     """The combined verdicts of earlier generations, and those that this rank has stored since."""
+    hooks_verdict: Verdict = field(init=False)
+    """The earlier generations' verdicts without those about an own loop."""
     step: int = field(init=False)
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
@@ -105,7 +109,9 @@ class Attempt:
     """What the latest RERUN event has said about the script's own checkpoints."""
 
     def __post_init__(self) -> None:
-        self.verdict = reduce(Verdict.merge, self.read_verdicts().values(), Verdict())
+        verdicts = self.read_verdicts().values()
+        self.hooks_verdict = reduce(Verdict.merge, (each for each in verdicts if not each.is_about_loop), Verdict())
+        self.verdict = self.hooks_verdict if self.starts_from_hooks else reduce(Verdict.merge, verdicts, Verdict())
         self.step = 0 if self.reruns else self.start.step
         self.entered = self.step
 
@@ -124,6 +130,11 @@ class Attempt:
                     verdict = msgspec.json.decode(self.storage.read(key) or b"", type=Verdict)
                     verdicts[generation] = verdicts.get(generation, Verdict()).merge(verdict)
         return verdicts
+
+    @property
+    def starts_from_hooks(self) -> bool:
+        """Whether the starting checkpoint is one that only `Model.train` or `script.resume` can restore."""
+        return self.start.number > 0 and "fast_forward" not in self.start.head
 
     @property
     def saved_resume(self) -> ResumeStatus:

@@ -43,7 +43,7 @@ class Resumer:
         """Whether the checkpoint is an own loop's, which no training call may restore."""
         trainings = () if self._is_fast_forward else attempt.start.head.get("trainings", ())
         self._earlier = msgspec.convert(trainings, tuple[Place, ...])
-        self._verdict = attempt.verdict.problem
+        self._verdict = attempt.hooks_verdict.problem
         """Why an earlier generation has decided to rerun the job. All ranks have the same value."""
         self._state: PythonState | None = None
         self._inputs = ""

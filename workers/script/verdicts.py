@@ -23,7 +23,7 @@ PEER_GRACE_SECONDS = 30.0
 
 def store_verdict(attempt: Attempt, verdict: Verdict) -> None:
     """Store a verdict for the job's later attempts, and apply it to this rank's `attempt.verdict`."""
-    attempt.verdict = attempt.verdict.merge(verdict)
+    attempt.verdict = attempt.verdict.merge(msgspec.structs.replace(verdict, is_about_loop=attempt.expects_steps))
     key = f"{attempt.verdicts_folder}/{attempt.plan.generation:08d}-{attempt.rank}"
     attempt.retry(lambda: attempt.storage.replace(key, [msgspec.json.encode(attempt.verdict)]))
 

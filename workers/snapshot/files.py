@@ -76,7 +76,7 @@ class FileTracker:
         journals = self.store.glob("journal-*")
         earlier = {self.relocate_path(path) for journal in journals for path, _, _ in _read_journal(journal)}
         self._stale = {path: stamp for path in earlier if (stamp := read_stamp(path))}
-        self.earlier_files = tuple(self._stale)
+        self.earlier_files = dict(self._stale).keys()
         """The files that earlier attempts wrote during or after a training call."""
         self._written: dict[str, bool] = {}
         """Whether each file was last written by a rename."""
@@ -95,6 +95,8 @@ class FileTracker:
         """The first renamed directory or new link, which a rollback cannot reproduce."""
         self.stale_read = ""
         """The first output of an earlier attempt that the script has read."""
+        self.loop_read = ""
+        """The same for the outputs of an own loop. For a training call that follows it, they are inputs."""
         self.is_private = False
         """Whether the process is in a private view of the files, where its accesses do not concern the real ones."""
         self.is_rolling_back = False
@@ -153,7 +155,10 @@ class FileTracker:
             self._destroyed.add(path)
             self._stale.pop(path, None)
         elif not flags & os.O_WRONLY and (stamp := self._stale.get(path)) and stamp == read_stamp(path):
-            self.stale_read = self.stale_read or path.removeprefix(self._workdir)
+            if path in self.earlier_files:
+                self.stale_read = self.stale_read or path.removeprefix(self._workdir)
+            else:
+                self.loop_read = self.loop_read or path.removeprefix(self._workdir)
         is_write = event in ("open", "os.rename") and flags & (os.O_WRONLY | os.O_RDWR)
         if not is_write or threading.current_thread().name not in WRITER_THREADS:
             return
@@ -178,7 +183,7 @@ class FileTracker:
         self._destroyed.update(paths)
 
     def set_loop_outputs(self, paths: Iterable[str]) -> None:
-        """Replace the outputs of an earlier attempt's own loop, which count for `stale_read` too."""
+        """Replace the outputs of an earlier attempt's own loop, for `loop_read`."""
         self._stale = {path: self._stale[path] for path in self.earlier_files if path in self._stale}
         self._stale |= {path: stamp for path in paths if (stamp := read_stamp(path))}
 

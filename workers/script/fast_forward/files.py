@@ -100,7 +100,7 @@ class LoopFiles:
         if self._journal.is_training:
             return self._own_resume
         if self._view is None:
-            return self._files.stale_read
+            return self._files.stale_read or self._files.loop_read
         outputs = {change.before.path for change in self._all if change.is_training}.union(self._files.earlier_files)
         with self._files.suspended():
             read = self._view.read_journal().entries[Event.READ]

@@ -4,10 +4,11 @@ A checkpoint is captured between two steps, and written a few steps later with i
 therefore prove a resume.
 """
 
+import contextlib
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
@@ -33,7 +34,6 @@ from workers.script.fast_forward.peers import Peers, PeersLost
 from workers.script.fast_forward.spare import Spare
 from workers.script.output_capture import OutputParser
 from workers.script.snapshots import resume_folder
-from workers.script.training import Stopped
 from workers.script.verdicts import Verdict, restart_with, store_verdict
 from workers.script.witness import (
     Judgement,
@@ -86,6 +86,7 @@ class OwnLoop:
         self._spare = Spare(attempt, tracker, shared)
         self._agreement = Agreement(self._gather, time.monotonic())
         self._request = SaveRequest()
+        attempt.expects_steps = True
         self._saved, self._tensors = self._choose_start()
         sizes = self._saved.log if self._saved else {}
         self._log = LogWriter(tracker.store, f"log-{attempt.rank}-{attempt.plan.generation}", sizes)
@@ -94,10 +95,10 @@ class OwnLoop:
         self._samples: Samples | None = None
         """Those of the restored state, until its witness has been judged."""
         self._pending: _Pending | None = None
-        self._is_saving = not attempt.verdict.problem
+        # The checkpoint of a repeated warm-up would supersede that of the training call which follows it.
+        self._is_saving = not (attempt.verdict.problem or (attempt.starts_from_hooks and attempt.saved_resume.job))
         self._is_patient = False
         self._is_stopping = False
-        self._has_stopped = False
         self._is_busy = False
         self._is_save_owed = False
         self._has_reconnected = False
@@ -125,7 +126,7 @@ class OwnLoop:
     def wait_while_stepping(self) -> None:
         """Return once the loop is unlikely to handle a stop request, as in a long evaluation. Call it in any thread."""
         requested_at = time.monotonic()
-        while self.is_under_way or self._has_stopped:
+        while self.is_under_way:
             idle_seconds = time.monotonic() - max(self._stepped_at, requested_at)
             if not self._is_busy and idle_seconds > max(STOP_IDLE_SECONDS, STOP_IDLE_STEPS * self.step_seconds):
                 return
@@ -136,6 +137,8 @@ class OwnLoop:
 
     def _choose_start(self) -> tuple[LoopState | None, dict[str, Array]]:
         attempt = self._attempt
+        if attempt.start.head.get("fast_forward") is False and attempt.saved_resume.job:
+            attempt.announce(compact(Code.HEARD_RESUME_RERUNNING, compact("heard_resume_after_end")), reruns=True)
         if not attempt.start.head.get("fast_forward") or attempt.reruns:
             return None, {}
         if attempt.start.head["ranks"] == len(attempt.plan.members) and attempt.saved_resume.job:
@@ -156,7 +159,6 @@ class OwnLoop:
         attempt = self._attempt
         self._spare.remember_environment()
         self._files.install()
-        attempt.expects_steps = True
         if self._saved is not None:
             attempt.has_hooks = True
             attempt.retry(lambda: attempt.storage.put(f"{self._tries_folder}/{attempt.plan.generation}", b""))
@@ -183,6 +185,7 @@ class OwnLoop:
         self._pending = None
         self._attempt.counts_steps = False
         self._attempt.expects_steps = False
+        self._attempt.verdict = self._attempt.hooks_verdict
         self._saver.wait()
 
     def check_arrival(self, error: str) -> None:
@@ -196,11 +199,21 @@ class OwnLoop:
         self._recording.tape.depth += 1
         self._output.unmute()
         self.forget_try()
+        if attempt.handles_notice():  # the script's SIGTERM handler has made the difference
+            self._stop()
         is_hidden = attempt.verdict.hides_outputs or self.is_forced
         if not is_hidden and (path := self._files.own_resume):
             restart_with(attempt, Verdict(compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, path), is_left_alone=True))
         # The script may have taken another path because it has found an earlier attempt's files.
         restart_with(attempt, Verdict(reason) if is_hidden else Verdict(hides_outputs=True))
+
+    def _stop(self) -> NoReturn:
+        """Exit without an exception, which a `finally` block would take for the end of training, or `except:` skip."""
+        self._attempt.report_stopped()
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError, AttributeError):  # the script may have replaced it
+                stream.flush()
+        os._exit(0)
 
     def write(self, events: list[Event]) -> None:
         """See Owner."""
@@ -208,7 +221,7 @@ class OwnLoop:
             return
         with self._tracker.suspended():
             try:
-                self._log.append(events)
+                self._attempt.retry(lambda: self._log.append(events))
             except OSError as error:
                 self._recording.tape.problem = compact("heard_resume_inspection_failed", repr(error))
         if self._log.total_bytes > MAX_LOG_GIB << 30:
@@ -222,8 +235,10 @@ class OwnLoop:
                 self.refuse("")
             self._files.begin_training()
             return
-        if self._tracker.stale_read and not self.is_forced and not attempt.verdict.is_left_alone:
-            problem = compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, self._tracker.stale_read)
+        if self._files.own_resume and not (
+            self.is_forced or attempt.verdict.is_left_alone or attempt.starts_from_hooks
+        ):
+            problem = compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, self._files.own_resume)
             store_verdict(attempt, Verdict(problem, is_left_alone=True))
             self._recording.tape.problem = problem
         self._files.begin_training()
@@ -301,12 +316,13 @@ class OwnLoop:
         self._is_patient = False
 
     def end_step(self, step: int) -> None:
-        """See Owner. Raises Stopped if the job must stop."""
+        """See Owner. Exits if the job must stop."""
         now = time.monotonic()
         self.step_seconds = now - self._stepped_at if self._boundaries else 0.0
         self._stepped_at = now
         self._boundaries += 1
-        self._recording.find_networks()
+        with self._inspecting():
+            self._recording.find_networks()
         if self._is_saving:
             self._is_busy = True
             try:
@@ -319,6 +335,13 @@ class OwnLoop:
         elif self._peers_lost_at and now - self._peers_lost_at > PEERS_LOST_SECONDS:
             self._peers_lost_at = 0.0
             self._give_up(compact("heard_resume_ranks_apart"))
+
+    @contextlib.contextmanager
+    def _inspecting(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
+            self._recording.tape.problem = compact("heard_resume_inspection_failed", repr(error))
 
     def _handle_lost_peers(self, now: float) -> None:
         """Meet again at the next step, because a rank may have evaluated alone. Give up if that fails too."""
@@ -386,6 +409,8 @@ class OwnLoop:
         steps = min(count_witness_steps(slowest), self._attempt.work.checkpoint.every_steps or sys.maxsize)
         if problem := self._find_problem():
             return None, problem
+        if self._attempt.starts_from_hooks:  # a training call may still follow, and continue the other job
+            return None, compact("heard_resume_inherited")
         try:
             capture = self._recording.capture()
             files = self._attempt.retry(self._files.capture)
@@ -410,10 +435,7 @@ class OwnLoop:
             self._spare.cancel()
             self._saver.wait()
             self._report_step(time.monotonic())
-            attempt.report_stopped()
-            self._has_stopped = True
-            self._recording.end()
-            raise Stopped
+            self._stop()
         attempt.page.enter(Activity.IDLE, step)
         if not self._has_checkpoint:
             self._spare.try_later(state, capture.arrays, lambda: self._files.has_outside_calls)
@@ -474,7 +496,9 @@ class OwnLoop:
         self._pending = None
         self._report_step(time.monotonic())
         self._note_ignored_source()
-        self._final = recording.read_networks()
+        self._final = {}, [], frozenset()  # the other ranks wait for this one in `save_final`
+        with self._inspecting():
+            self._final = recording.read_networks()
 
     def save_final(self) -> tuple[str, int] | None:
         """Save the final weights; return the hash of the main network and the checkpoint's number."""

@@ -92,6 +92,16 @@ def test_a_verdict_with_a_problem_makes_every_later_attempt_a_rerun(tmp_path):
     assert later._attempt.has_announced_rerun
 
 
+def test_a_verdict_about_an_own_loop_does_not_apply_to_a_later_training_call(tmp_path):
+    attempt = start(tmp_path, 0)._attempt
+    attempt.expects_steps = True
+    store_verdict(attempt, Verdict(REFUTED))
+    assert start(tmp_path, 1)._attempt.reruns
+    train(tmp_path, 1, 2, [Cells(weight=5)])
+    later = start(tmp_path, 2)
+    assert (later._attempt.step, enter(later).steps) == (2, 2)
+
+
 def test_requested_restarts_end_in_a_rerun_and_then_in_a_failure(tmp_path, monkeypatch):
     def leave(code):
         raise SystemExit(code)
