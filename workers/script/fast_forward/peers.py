@@ -67,10 +67,9 @@ def find_neighbors(rank: int, ranks: int) -> tuple[int | None, range, list[range
 class _Deadline:
     """The time limit of one all-gather. It starts once the device is idle, because the host may be far ahead of it."""
 
-    def __init__(self, wait_for_device: Callable[[], None], timeout_seconds: float) -> None:
+    def __init__(self, wait_for_device: Callable[[], None], *, is_unlimited: bool) -> None:
         self._wait_for_device = wait_for_device
-        self._timeout_seconds = timeout_seconds
-        self._due = time.monotonic() + LATE_SECONDS
+        self._due = math.inf if is_unlimited else time.monotonic() + LATE_SECONDS
         self._is_late = False
 
     def check(self, awaited: int) -> None:
@@ -78,10 +77,10 @@ class _Deadline:
         if time.monotonic() < self._due:
             return
         if self._is_late:
-            raise PeerLost(awaited, Reason.of("peer_late", seconds=f"{self._timeout_seconds:g}"))
+            raise PeerLost(awaited, Reason.of("peer_late", seconds=f"{TIMEOUT_SECONDS:g}"))
         self._is_late = True
         self._wait_for_device()
-        self._due = time.monotonic() + self._timeout_seconds
+        self._due = time.monotonic() + TIMEOUT_SECONDS
 
 
 class Peers:
@@ -105,7 +104,10 @@ class Peers:
         _INSTANCES.add(self)
 
     def gather(self, values: Array, *, patient: bool = False) -> Array:
-        """All-gather an array as float32, stacked in rank order. If `patient`, wait for late peers without a limit.
+        """All-gather an array as float32, stacked in rank order.
+
+        If `patient`, wait for late peers without a limit, and never for the device. After MindSpore's exit handlers, a
+        wait for an NPU would crash the process.
 
         Raises PeersLost, as does every call until `reconnect`. A peer that was about to complete this call raises in
         its next one.
@@ -114,7 +116,7 @@ class Peers:
             raise PeersLost(self._lost)
         rows = np.empty((self._ranks, *values.shape), np.float32)
         rows[self._attempt.rank] = values
-        deadline = _Deadline(self._wait_for_device, math.inf if patient else TIMEOUT_SECONDS)
+        deadline = _Deadline(self._wait_for_device, is_unlimited=patient)
         try:
             if not self._is_connected:
                 self._connect(deadline)

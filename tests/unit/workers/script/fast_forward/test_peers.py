@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from tests.support.eventually import eventually
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.protocol import Member, Plan
 from workers.script.agreement import agree_on_reason
@@ -152,14 +151,14 @@ def test_only_a_late_peer_causes_a_wait_for_the_device_which_the_timeout_exclude
     assert peers[1].gather(np.ones(1), patient=True).tolist() == finish(calls)[0] == [[0], [1]]
 
 
-def test_a_patient_rank_outwaits_the_timeout(ranks, monkeypatch):
+def test_a_patient_rank_outwaits_the_timeout_and_leaves_the_device_alone(ranks, monkeypatch):
     monkeypatch.setattr(subject, "LATE_SECONDS", 0.01)
     monkeypatch.setattr(subject, "TIMEOUT_SECONDS", 0.01)
     peers = ranks.create_all(2)
     calls = ranks.start(peers[:1], patient=True)
-    eventually(lambda: ranks.device_waits)
-    time.sleep(0.2)
+    time.sleep(0.3)
     assert finish(calls + ranks.start(peers[1:], patient=True)) == [[[0], [0]]] * 2
+    assert not ranks.device_waits
 
 
 def test_arrays_of_different_sizes_are_not_mixed(ranks):
