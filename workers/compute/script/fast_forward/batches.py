@@ -18,7 +18,7 @@ from mindspore import dataset as ds
 
 from workers.common.messages.compact import compact
 from workers.compute.internals.interception import intercept_iterators, leave_unstarted
-from workers.compute.script.fast_forward.generators import read_generators, select_changed, write_generators
+from workers.compute.script.fast_forward.generators import States, read_generators, select_changed, write_generators
 from workers.compute.script.fast_forward.heap import Heap, digest_array, list_differences, walk
 from workers.compute.script.fast_forward.tape import Tape
 from workers.compute.script.objects import DATASET_PARTS, GLOBAL_RNGS
@@ -40,6 +40,8 @@ class _Pass:
     is_skipped: bool = False
     is_running: bool = True
     """False between the end of an epoch and the next batch."""
+    epochs: int = -1
+    """The number of epochs that have not ended. Negative if there is no limit."""
     batches: int = 0
     last_batch: Any = None
     """Only if it has NumPy arrays."""
@@ -87,6 +89,19 @@ class Batches:
         """Return the global generators from which a running pipeline could draw. Reading it again rebuilds them."""
         return tuple(GLOBAL_RNGS) if any(each.stages for each in self._list_running()) else ()
 
+    def write_generators(self, states: States) -> None:
+        """Set the global generators, except those from which a pipeline already draws for its next epoch."""
+        reading = (each for each in self._passes.values() if each.epochs and not each.is_skipped)
+        shared = {name for each in reading if each.iterator() is not None for name in each.shared}
+        write_generators({name: state for name, state in states.items() if name not in shared})
+
+    def list_unchecked(self) -> set[int]:
+        """Return the ids of the tensors in the sources of running pipelines whose batches have no comparable digest."""
+        sources = (each.stages for each in self._list_running() if not each.is_seeded)
+        heaps = (walk(enumerate(stages), follows_globals=True) for stages in sources)
+        # A trainer holds many tensors that its pipeline does not read.
+        return {id(item) for heap in heaps if not heap.cells for item in heap.tensors.values()}
+
     def _list_running(self) -> Iterator[_Pass]:
         return (each for each in self._passes.values() if each.is_running and each.iterator() is not None)
 
@@ -117,10 +132,11 @@ class Batches:
         self._count += 1
         nodes = _list_nodes(data)
         current = _Pass(self._count, weakref.ref(iterator), _list_stages(nodes), ds.config.get_seed() != UNSEEDED)
+        current.epochs = args[0] if args else kwargs.get("num_epochs", -1)
         with tape.muted():
             self._forget_deleted()
             if tape.is_playing:
-                write_generators(tape.take(site)[1])
+                self.write_generators(tape.take(site)[1])
                 current.is_skipped = tape.is_training and current.number not in self._saved.read
             else:
                 tape.append((site, read_generators(self.list_exposed()) if current.stages else {}))
@@ -172,6 +188,7 @@ class Batches:
             current.is_running = batch is not None
             batch = self._play(current, batch) if tape.is_playing else self._record(current, batch)
             if batch is None:
+                current.epochs -= bool(current.epochs)
                 self._detect_changes(current)
                 raise StopIteration
         return batch
@@ -194,7 +211,7 @@ class Batches:
         _, form, digest, generators = self._tape.take("batch")
         current.is_running = digest is not None
         if current.is_skipped:
-            write_generators(generators or {})
+            self.write_generators(generators or {})
             return self._tape.make_zeros(form) if current.is_running else None
         if digest == (None if batch is None else _digest_batch(batch)):
             return batch

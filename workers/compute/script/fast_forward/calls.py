@@ -5,6 +5,7 @@ iteration of a GAN is one step. The first calls of each site show whether its Py
 """
 
 import sys
+import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from workers.common.messages.compact import compact
 from workers.compute.internals.interception import get_operator_seeds, intercept_calls, is_first_call
 from workers.compute.script.cells import is_optimizer, to_array
 from workers.compute.script.fast_forward.batches import Batches
-from workers.compute.script.fast_forward.generators import OPERATORS, read_generators, select_changed, write_generators
+from workers.compute.script.fast_forward.generators import OPERATORS, mark_generators, read_generators, select_changed
 from workers.compute.script.fast_forward.graphs import Graphs
 from workers.compute.script.fast_forward.heap import digest_value, has_value, list_script_roots, walk
 from workers.compute.script.fast_forward.reads import Reads
@@ -78,6 +79,8 @@ class Calls:
         """Between two steps, that call's arguments."""
         self.results: dict[str, Any] = {}
         """The single numbers, such as the loss, that the latest call of each training site has returned."""
+        self.losses = weakref.WeakValueDictionary[int, ms.Tensor]()
+        """Those of all calls, by tape position. This names the losses in an unfinished list comprehension."""
         self.has_new_cells = False
         """Whether a network may have been created since this was last cleared."""
         self.seeded_problem = ""
@@ -133,12 +136,17 @@ class Calls:
             self._has_trained = False
         self._has_trained |= name in (GRADIENT, COMPILED_GRADIENT)
         if tape.is_playing and tape.is_training:
-            return self._play(site, run)
+            return self._note_loss(self._play(site, run))
         facts = self.sites.get(site) or self.sites.setdefault(site, Site(self.step))
         facts.calls += 1
         result = self._record(site, facts, run, arguments) if tape.is_training else self._run_unlogged(site, facts, run)
         if is_outermost and tape.thread is not None and (facts.is_training or self._has_trained):
             self._count_step(site, facts, result)
+        return self._note_loss(result)
+
+    def _note_loss(self, result: Any) -> Any:
+        if self._tape.is_training and (loss := _find_loss(result)) is not None:
+            self.losses[self._tape.position] = loss
         return result
 
     def _end_step_before(self, site: str, arguments: Any) -> None:
@@ -164,10 +172,8 @@ class Calls:
             self.step = max(self.step, min(facts.calls, PROBED_CALLS))
         facts.is_training = True
         self._round.add(site)
-        first = result[0] if type(result) is tuple and result else result
-        first = first[0] if type(first) is tuple and first else first
-        if type(first) is ms.Tensor and first.size == 1:
-            self.results[site] = first
+        if (loss := _find_loss(result)) is not None:
+            self.results[site] = loss
         self.seeded_problem = self.seeded_problem or self._graphs.find_seeded()
         if self.step == before:
             return
@@ -228,7 +234,7 @@ class Calls:
             result = self._run_whole(run, list(content), list(extras))
             tape.describe(result)
         if generators:
-            write_generators(generators)
+            self._batches.write_generators(generators)
         return result
 
     def _record(self, site: str, facts: Site, run: Run, arguments: Any) -> Any:
@@ -243,6 +249,7 @@ class Calls:
             generators = read_generators(self._batches.list_shared())
         else:
             generators = {OPERATORS: dict(get_operator_seeds())}
+        marks = mark_generators()
         reads: list[Any] = []
         try:
             result = self._run_whole(run, reads, [])
@@ -251,6 +258,10 @@ class Calls:
             raise
         form = tape.describe(result)
         changed = select_changed(generators) if is_probed or facts.draws else _select_seeds(generators)
+        if not (is_probed or facts.draws) and (used := marks.items() - mark_generators().items()):
+            # The call draws only now and then, or only in later epochs.
+            names = {name for name, _ in used} - self._batches.list_shared()
+            changed |= read_generators(marks.keys() - names) if names else {}
         facts.draws |= bool(changed.keys() - {OPERATORS})
         facts.is_open = form is None or tape.has_effect
         self.has_new_cells |= tape.is_new
@@ -295,6 +306,13 @@ class Calls:
     def _digest_weights(self, parameters: list[ms.Parameter]) -> list[int]:
         with self._tape.muted():
             return [digest_value(to_array(item)) for item in parameters]
+
+
+def _find_loss(result: Any) -> ms.Tensor | None:
+    """Return a call's first result if that is a single number."""
+    first = result[0] if type(result) is tuple and result else result
+    first = first[0] if type(first) is tuple and first else first
+    return first if type(first) is ms.Tensor and first.size == 1 else None
 
 
 def _select_seeds(before: dict[str, Any]) -> dict[str, Any]:
