@@ -109,7 +109,8 @@ class Calls:
 
     def _run_cell(self, run: Callable[..., Any], cell: nn.Cell, args: Any, kwargs: Any) -> Any:
         if is_first_call(cell):
-            self._tape.is_new = self.has_new_cells = True
+            self._tape.is_new = True
+            self.has_new_cells = self.has_new_cells or next(iter(cell.get_parameters()), None) is not None
         # A forward pass with `set_grad` belongs to the gradient call that follows it.
         self._has_trained = self._has_trained or is_optimizer(cell) or (cell.requires_grad and cell.training)
         return run(cell, *args, **kwargs)
@@ -264,7 +265,7 @@ class Calls:
             changed |= read_generators(marks.keys() - names) if names else {}
         facts.draws |= bool(changed.keys() - {OPERATORS})
         facts.is_open = form is None or tape.has_effect
-        self.has_new_cells |= tape.is_new
+        self.has_new_cells |= tape.is_new and bool(self._graphs.keys)
         if is_probed or tape.is_new or facts.is_open:
             tape.append((site, int(Mode.REPEAT), reads, self._graphs.constants, changed))
         else:
