@@ -14,7 +14,7 @@ from workers.compute.script.aliases import CallObjects
 from workers.compute.script.cells import Cells
 from workers.compute.script.state import CallState
 from workers.script import agreement, rank
-from workers.script.fast_forward import loop, spare
+from workers.script.fast_forward import loop, peers, spare
 
 
 def keep_fields(*names):
@@ -42,6 +42,7 @@ def run_and_exit(channel):
         if "RESTORES_NEW_MEMORY" in os.environ:  # as release 0.6.0 does
             restore_tensor = cells.restore_tensor
             cells.restore_tensor = lambda tensor, values, in_place=True: restore_tensor(tensor, values, in_place=False)
+        peers.TIMEOUT_SECONDS = float(os.environ.get("PEER_TIMEOUT_SECONDS", peers.TIMEOUT_SECONDS))
         rank.OWN_LOOP_SECONDS = float(os.environ.get("OWN_LOOP_SECONDS", "3600"))
         spare.DELAY_SECONDS = float(os.environ.get("SPARE_DELAY_SECONDS", "3600"))
         loop.MAX_LOG_GIB = int(os.environ.get("MAX_LOG_GIB", loop.MAX_LOG_GIB))

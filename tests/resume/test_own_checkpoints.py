@@ -8,6 +8,7 @@ from service.control.state.continuation import ResumeDecision, Source, find_cont
 from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
 from tests.resume.test_object_store import S3Job
 from tests.support.builders import at
+from tests.resume.test_own_loops import LoopJob
 from tests.support.eventually import eventually
 from tests.support.servers.s3_server import run_moto
 from tests.unit.service.control.test_scripts import script
@@ -199,3 +200,10 @@ def test_a_loop_that_resumes_itself_accumulates_no_copies(new_job):
     assert "own_checkpoint_unchanged" in stop_loop(job, "0/step-5")
     assert "own_checkpoint_loaded" in stop_loop(job, "0/step-9")
     assert not (job.workdir / KEPT_FOLDER).exists()
+
+
+def test_an_own_loop_says_that_it_ignores_the_checkpoint_of_another_job(servers, tmp_path):
+    source = LoopJob(servers, tmp_path, "graph_mode").run()
+    notes, report = run_to_end(continue_job(source, LoopJob(servers, tmp_path, "graph_mode", name="clone")))
+    assert sum("resume_source_ignored" in each for each in notes) == 1
+    assert report.result.steps == source.report.result.steps

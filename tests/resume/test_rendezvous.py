@@ -9,8 +9,10 @@ import psutil
 import pytest
 
 from tests.resume.harness import TIMEOUT_SECONDS, Job, fork_servers, list_crashes
+from tests.resume.test_own_loops import LoopJob
 from tests.support.eventually import eventually
 from workers.common.messages.reason import kind_of
+from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Member, Plan
 from workers.script.rank_environment import build_rank_variables
 
@@ -258,3 +260,12 @@ def test_port_clash_is_retried(new_job):
             stack.enter_context(socket.create_server(("127.0.0.1", int(members[0].address.rpartition(":")[2]))))
 
         assert run_to_failure(job, before_plan=take_port) == ("rendezvous", "script_scheduler_not_started")
+
+
+def test_the_ranks_of_an_own_loop_meet_again_after_one_has_evaluated_alone_beyond_the_timeout(new_job, tmp_path):
+    job = LoopJob(new_job().servers, tmp_path, "two_ranks", variables=lambda rank: {"PEER_TIMEOUT_SECONDS": "2"})
+    with job.launch("step-6") as (ranks, _):
+        eventually(lambda: job.gate.exists() and ranks[1].report.step > 6, TIMEOUT_SECONDS)
+        job.gate.rmdir()
+        eventually(ranks[0].has_exited, TIMEOUT_SECONDS)
+    assert find(job.storage, job.name, 20) is not None

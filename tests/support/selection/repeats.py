@@ -187,6 +187,15 @@ MECHANISMS = {
         sample=INSTALLATIONS,
         packages=["client/", "deploy/package/", "pyproject.toml"],
     ),
+    "An own loop continues after a stop, and a job in the next allocation": Mechanism(
+        always=[
+            "resume/test_own_loops.py::test_a_loop_resumes_after_a_kill_and_a_pause",
+            "nodes/test_allocations.py",
+        ],
+        repeats=["e2e/programs/test_own_loop_allocations.py"],
+        sample=INSTALLATIONS,
+        packages=["service/install/", "workers/script/fast_forward/", "workers/compute/script/fast_forward/"],
+    ),
     "A job resumes from an object store": Mechanism(
         always=[
             "nodes/test_no_shared_folder.py",
