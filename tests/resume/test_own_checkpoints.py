@@ -7,8 +7,8 @@ import pytest
 from service.control.state.continuation import ResumeDecision, Source, find_continuation
 from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
 from tests.resume.test_object_store import S3Job
-from tests.support.builders import at
 from tests.resume.test_own_loops import LoopJob
+from tests.support.builders import at
 from tests.support.eventually import eventually
 from tests.support.servers.s3_server import run_moto
 from tests.unit.service.control.test_scripts import script
