@@ -82,6 +82,8 @@ class OwnLoop:
         shared = [find_cache_root(), *([] if attempt.storage.is_remote else [Path(attempt.work.storage)])]
         self._files = LoopFiles(tracker, Path.cwd(), shared)
         self._peers = Peers(attempt, wait_for_device)
+        self._final_peers = Peers(attempt, wait_for_device, "end")
+        """Ranks that have lost each other during training still save the final weights together."""
         self._saver = LoopSaver(attempt, self._gather)
         self._spare = Spare(attempt, tracker, shared)
         self._agreement = Agreement(self._gather, time.monotonic())
@@ -182,6 +184,7 @@ class OwnLoop:
         self._files.end_recording()
         self._spare.cancel()
         self._peers.close()
+        self._final_peers.close()
         self._pending = None
         self._attempt.counts_steps = False
         self._attempt.expects_steps = False
@@ -507,9 +510,10 @@ class OwnLoop:
             return None
         arrays, networks, trained = self._final
         weights = sha256_of({name: arrays[key] for name, key in networks[0].items()}) if networks else ""
+        self._peers.close()  # a rank that is still training must not wait for this one
+        self._peers = self._final_peers
         self._is_patient = True
         try:
-            # A rank that is still training finds a message of another size, and gives up.
             steps, counts = self._gather(np.array([attempt.step, len(networks)], np.float32)).T
             if steps[0] and counts.all():
                 self._saver.begin(self._agree_on_step(), arrays, networks, trained, None)

@@ -86,8 +86,9 @@ class _Deadline:
 class Peers:
     """One rank's connections to its neighbors in the tree. The first all-gather opens them."""
 
-    def __init__(self, attempt: Attempt, wait_for_device: Callable[[], None]) -> None:
+    def __init__(self, attempt: Attempt, wait_for_device: Callable[[], None], tree: str = "steps") -> None:
         self._attempt = attempt
+        self._folder = f"{resume_folder(attempt.work.job)}/peers/{tree}"
         self._wait_for_device = wait_for_device
         self._ranks = len(attempt.plan.members)
         self._parent, self._subtree, children = find_neighbors(attempt.rank, self._ranks)
@@ -173,7 +174,7 @@ class Peers:
             sock.close()
 
     def _key(self, rank: int, number: int) -> str:
-        return f"{resume_folder(self._attempt.work.job)}/peers/{self._attempt.plan.generation}-{number}-{rank}"
+        return f"{self._folder}/{self._attempt.plan.generation}-{number}-{rank}"
 
     def _connect(self, deadline: _Deadline) -> None:
         attempt = self._attempt
