@@ -21,6 +21,7 @@ from workers.compute.internals import (
     matmul_kernel,
     memory_pool,
     scalar_leak,
+    seeded_kernels,
     thread_pools,
 )
 from workers.compute.optimizers.adamw import AdamW
@@ -36,6 +37,7 @@ def clear_caches():
     matmul_kernel._find_library.cache_clear()
     memory_pool._find_pool.cache_clear()
     scalar_leak.patch_scalar_leak.cache_clear()
+    seeded_kernels.can_reach_kernels.cache_clear()
 
 
 @pytest.fixture(autouse=True)
@@ -64,6 +66,8 @@ def test_no_hook_or_probe_calls_into_an_unknown_release(monkeypatch):
     memory_pool.enlarge_pool_blocks(2 << 30)
     with branch_threads.joining_branch_threads():
         assert not branch_threads.can_join_threads()
+    with seeded_kernels.SeededKernels().observing():
+        assert not seeded_kernels.can_reach_kernels()
 
 
 @pytest.mark.parametrize(("name", "value"), [("machine", "riscv64"), ("libc_ver", ("musl", "1"))])

@@ -40,3 +40,5 @@ MATMUL_KERNEL = Guard(("2.10.*",), ("x86_64",))
 """The builds whose `ops.MatMul` has the primitive's bits. The library's name fixes the version of its C interface."""
 ADAM_KERNEL = Guard(TESTED)
 """Exact releases, because the routine is private, and a C symbol does not encode its parameters."""
+SEEDED_KERNELS = Guard(("2.10.0",))
+"""An exact release, because the hook knows the layout of the kernels' private members."""

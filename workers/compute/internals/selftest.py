@@ -210,6 +210,15 @@ FEATURES = (
         },
         is_required=False,
     ),
+    Feature(
+        "resuming the seeded operators of compiled graphs",
+        probes={
+            "libmindspore_ops_cpu: GetSeed and SetKernelMod": (
+                "workers.compute.internals.seeded_kernels:can_reach_kernels"
+            )
+        },
+        is_required=False,
+    ),
     Feature("transfers through HCCL", {"": "Tensor.data_ptr runtime.Stream.device_stream"}, is_required=False),
     Feature("compilation progress", {"._c_expression": "GraphExecutor_.compile"}, is_required=False),
     Feature(

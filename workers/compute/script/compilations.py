@@ -59,6 +59,9 @@ class Listener(Protocol):
     def note_use(self, key: str) -> None:
         """Note that a graph is about to run."""
 
+    def differentiating(self, key: str) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which the graph of a `@jit` function runs within a gradient."""
+
 
 class Compiler:
     """Passes the process's compilations to the current call's log, and to the detection of random operators."""
@@ -91,9 +94,15 @@ class Compiler:
         if self.listener is not None:
             self.listener.note_use(key)
 
-    def observe_jit_run(self, lookup: Lookup, key: str) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def observe_jit_run(self, lookup: Lookup, key: str) -> Iterator[None]:
         """See Observer."""
-        return self.bindings.running(lookup, key)
+        listener = self.listener if lookup.records_gradients else None
+        with (
+            self.bindings.running(lookup, key),
+            listener.differentiating(key) if listener else contextlib.nullcontext(),
+        ):
+            yield
 
     def observe_skipped_run(self, key: str) -> None:
         """See Observer."""

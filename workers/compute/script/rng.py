@@ -17,6 +17,7 @@ from mindspore import ops
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.compute.device.runtime import is_cpu_target
+from workers.compute.internals.seeded_kernels import can_reach_kernels
 from workers.compute.script.objects import GLOBAL_RNGS
 from workers.snapshot import nodes
 
@@ -68,8 +69,8 @@ class RandomOperators:
         self._compiled_unseeded: dict[str, str] = {}
         self._kinds: set[type] = set()
         self._random_kinds: set[type] = set()
-        self.observe: Callable[[Any, str, tuple[Any, ...]], None] | None = None
-        """Gets each random operator when it is "created", "called" with some inputs, or "compiled" into a graph."""
+        self.observe: Callable[[Any, str, tuple[Any, ...]], contextlib.AbstractContextManager[None]] | None = None
+        """Gives the context in which an operator is "created", "called" with inputs, or "compiled" into a graph."""
 
     def install(self) -> None:
         """Start recording, unless it has started."""
@@ -92,18 +93,21 @@ class RandomOperators:
                 self._latest = primitive  # examined later: a constructor sets the seeds after this call
             if name == "__call__" or (name == "__getattr__" and args == (CONVERSION_PROBE,)):
                 self._record_run(primitive)
-                if self.observe is not None:
-                    self.observe(primitive, "called" if name == "__call__" else "compiled", args)
-            elif name == "__init__" and self.observe is not None and type(primitive) in self._kinds:
-                self.observe(primitive, "created", ())
-            return original(primitive, *args, **kwargs)
+                event = "called" if name == "__call__" else "compiled"
+            else:
+                event = "created" if name == "__init__" and type(primitive) in self._kinds else ""
+            if not event or self.observe is None:
+                return original(primitive, *args, **kwargs)
+            with self.observe(primitive, event, args):
+                return original(primitive, *args, **kwargs)
 
         setattr(kind, name, recorded)
 
     def _record_run(self, primitive: Any) -> None:
         # The state of Generator is in parameters.
         is_stateless = vars(primitive).get("keep_prob") == 1 or type(primitive).__name__ == "Generator"
-        if not _has_seed(primitive) and not is_stateless:
+        is_continued = self.observe is not None and has_fixed_seed(primitive)
+        if not (_has_seed(primitive) or is_stateless or is_continued):
             self._unseeded = self._unseeded or type(primitive).__name__
 
     @contextlib.contextmanager
@@ -173,7 +177,12 @@ def digest_rngs() -> dict[str, str]:
 
 def is_seeded(primitive: Any) -> bool:
     """Return whether a random operator's result depends on how often its kernel has run."""
-    return _has_seed(primitive) and vars(primitive).get("keep_prob") != 1
+    return (_has_seed(primitive) or has_fixed_seed(primitive)) and vars(primitive).get("keep_prob") != 1
+
+
+def has_fixed_seed(primitive: Any) -> bool:
+    """Return whether an operator takes no seed, yet gives the same numbers in every run. Equal ones share a kernel."""
+    return type(primitive).__name__ in ("Dropout2D", "Dropout3D") and is_cpu_target() and can_reach_kernels()
 
 
 def _has_seed(primitive: Any) -> bool:

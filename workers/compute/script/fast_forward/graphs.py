@@ -1,11 +1,12 @@
 """What compiled graphs and seeded kernels keep outside Python, and how a fast-forward rebuilds it.
 
 A graph keeps the tensors that it has read as constants, so their values are logged when it is compiled. A seeded kernel
-keeps its generator, so a skipped call still runs its seeded operators. In a graph, they cannot run alone.
+keeps its generator, which is saved on a CPU. Otherwise a skipped call still runs its seeded operators, but those of a
+graph cannot run alone.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from threading import get_ident
 from typing import Any
 
@@ -13,12 +14,14 @@ import mindspore as ms
 
 from workers.common.messages.compact import compact
 from workers.compute.device.restoring import restore_tensor
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.graph_cache import Lookup, list_jit_parameters
+from workers.compute.internals.seeded_kernels import OPERATORS, SeededKernels
 from workers.compute.script.cells import to_array
 from workers.compute.script.fast_forward.heap import digest_value, has_value
 from workers.compute.script.fast_forward.tape import Form, Tape
 from workers.compute.script.objects import describe_references
-from workers.compute.script.rng import is_seeded
+from workers.compute.script.rng import has_fixed_seed, is_seeded
 from workers.snapshot.graph import ObjectGraph
 
 Draw = tuple[int, Form]
@@ -35,7 +38,13 @@ class Graphs:
     def __init__(self, tape: Tape) -> None:
         self._tape = tape
         self._seeded: dict[str, str] = {}
-        """The name of a seeded operator in each graph that has one, by the graph's key."""
+        """By a graph's key, the name of a seeded operator whose generator cannot be saved."""
+        self._compiled: dict[str, set[str]] = {}
+        """By a graph's key, the names of its seeded operators."""
+        self._compilation = ExitStack()
+        self._saved: dict[int, bool] = {}
+        """By a seeded operator's number, whether the generators of all its kernels are saved."""
+        self.kernels = SeededKernels()
         self._compiling = ""
         self._calls = 0
         self._logged: dict[int, int] = {}
@@ -64,10 +73,30 @@ class Graphs:
             tape.is_new = True
             self._pin_constants(lookup)
         self._compiling = key
+        self._compiled.pop(key, None)
+        start = len(self.kernels.kernels)
         try:
-            yield
+            with self._compilation:
+                yield
         finally:
             self._compiling = ""
+        names = self._compiled.get(key, set())
+        if names - OPERATORS or (names and not self.kernels.has_found(start)):
+            self._seeded[key] = min(names - OPERATORS or names)
+
+    @contextmanager
+    def differentiating(self, key: str) -> Iterator[None]:
+        """Enclose a graph's run within a gradient. The first one creates the kernels again."""
+        with self._observing() if key in self._compiled else nullcontext():
+            yield
+
+    @contextmanager
+    def _observing(self) -> Iterator[None]:
+        """A call that creates a kernel is never skipped, so that the fast-forward has the same kernels."""
+        count = len(self.kernels.kernels)
+        with self.kernels.observing() if is_cpu_target() else nullcontext():
+            yield
+        self._tape.is_new |= len(self.kernels.kernels) > count
 
     def note_use(self, key: str) -> None:
         """Note that a graph is about to run."""
@@ -104,19 +133,39 @@ class Graphs:
         self._logged[id(tensor)] = digest
         return digest, None if is_logged or values.nbytes > MAX_CONSTANT_BYTES else values.copy()
 
-    def observe_operator(self, operator: Any, event: str, inputs: tuple[Any, ...]) -> None:
-        """Handle the creation or call of a random operator, or its addition to a graph."""
+    @contextmanager
+    def observe_operator(self, operator: Any, event: str, inputs: tuple[Any, ...]) -> Iterator[None]:
+        """Enclose the creation or call of a random operator, or its addition to a graph."""
+        with ExitStack() as stack:
+            if self._compiling:
+                if event == "compiled" and is_seeded(operator):
+                    if self._compiling not in self._compiled:
+                        self._compilation.enter_context(self._observing())
+                    self._compiled.setdefault(self._compiling, set()).add(type(operator).__name__)
+            elif get_ident() == self._tape.thread:
+                if event == "created":  # its seeds come from Python's state, which is logged
+                    vars(operator)[CREATED_IN] = self._calls
+                elif event == "called" and is_seeded(operator) and vars(operator).get(CREATED_IN) != self._calls:
+                    stack.enter_context(
+                        self._observing() if has_fixed_seed(operator) else self._drawing(operator, inputs)
+                    )
+            yield
+
+    @contextmanager
+    def _drawing(self, operator: Any, inputs: tuple[Any, ...]) -> Iterator[None]:
         tape = self._tape
-        if self._compiling:
-            if event == "compiled" and is_seeded(operator):
-                self._seeded[self._compiling] = type(operator).__name__
-        elif tape.depth and get_ident() == tape.thread:
-            if event == "created":  # its seeds come from Python's state, which is logged
-                vars(operator)[CREATED_IN] = self._calls
-            elif event == "called" and is_seeded(operator) and vars(operator).get(CREATED_IN) != self._calls:
-                form = tape.describe(inputs)
-                tape.is_new |= form is None
-                self.draws.append((tape.number(operator), form or ("tuple", ())))
+        number = tape.number(operator)
+        start = len(self.kernels.kernels)
+        with self._observing():
+            yield
+        if len(self.kernels.kernels) > start:
+            self._saved[number] = self._saved.get(number, True) and self.kernels.has_found(start)
+        if tape.depth and not self._saved.get(number):
+            form = tape.describe(inputs)
+            # With zeros as inputs, an operator such as UniformInt fails, or draws another amount of numbers.
+            has_tensor = any(isinstance(item, ms.Tensor) for item in inputs)
+            tape.is_new |= form is None or (has_tensor and not type(operator).__name__.startswith("Dropout"))
+            self.draws.append((number, form or ("tuple", ())))
 
     def repeat_draws(self, draws: tuple[Draw, ...]) -> None:
         """Advance the kernels of a skipped call's seeded operators."""

@@ -40,6 +40,8 @@ COMPARED = "mindspore.nn.", "mindspore.experimental.", "mindspore.mint.", "minds
 """Other libraries keep handles, addresses and clock readings, so only the tensors in their objects count."""
 CONTAINERS = dict, list, tuple, collections.deque, set, frozenset, Namespace, types.SimpleNamespace
 ITERATOR_MODULES = "builtins", "itertools"
+RECOMPUTATION_STATE = "._recompute_cell.cpu_rng_state"
+"""A recomputed cell replaces this tensor in each call, and reads it only in that call's backward pass."""
 MAX_ENTRIES = 1000
 """A larger container is sampled, unless the sample has tensors."""
 SAMPLED_ENTRIES = 100
@@ -87,7 +89,7 @@ class Heap:
     def describe_python(self) -> dict[str, int]:
         """Return the values, and the identities of the tensors other than parameters."""
         others = (pair for pair in self.tensors.items() if not isinstance(pair[1], ms.Parameter))
-        return self.values | {path: id(item) for path, item in others}
+        return self.values | {path: id(item) for path, item in others if not path.endswith(RECOMPUTATION_STATE)}
 
 
 def list_differences(left: Mapping[str, int], right: Mapping[str, int]) -> list[str]:

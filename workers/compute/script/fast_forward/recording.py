@@ -181,6 +181,7 @@ class Recording:
             "generators": read_generators(self._batches.list_exposed()),
             "generator_objects": {path: to_array(item.get_state()).copy() for path, item in heap.generators.items()},
             "data": {"read": data.read, "changing": data.changing, "last_batches": data.last_batches},
+            "kernels": self._graphs.kernels.read(),
             "clocks": self._reads.read_clocks(),
             "inexactness": self.inexactness,
         }
@@ -223,6 +224,8 @@ class Recording:
             heap.generators[path].set_state(ms.Tensor(saved["generator_objects"][path]))
         self._check_python(saved)
         write_generators(saved["generators"])
+        if not self._graphs.kernels.write(saved["kernels"]):
+            tape.distrust(compact("heard_resume_other_kernels"))
         self._reads.continue_clocks(saved["clocks"])
         self._keep_parameters(heap, saved["tensors"])
         self.networks = _select_networks(heap.cells)
