@@ -84,10 +84,17 @@ def test_a_script_that_resumes_itself_is_left_alone(servers, plain, tmp_path):
     assert job.files() == plain("own_resume")
 
 
+def test_seeded_operators_continue_their_sequences(servers, plain, tmp_path):
+    job = LoopJob(servers, tmp_path, "random_operators").run("kill", "step-11")
+    assert "cannot prove" not in job.texts()
+    assert job.run().steps()[0] > 0
+    assert job.files() == plain("random_operators")
+
+
 @pytest.mark.parametrize(("resume", "first_step"), [("auto", 0), ("muster", 9)])
 def test_seeded_noise_in_a_graph_resumes_only_on_request(servers, plain, tmp_path, resume, first_step):
     job = LoopJob(servers, tmp_path, "compiled_noise", resume=resume).run("kill", "step-11")
-    assert "seeded operator StandardNormal" in job.texts()
+    assert "seeded operator StandardLaplace" in job.texts()
     assert [record.kind for record in job.events] == ["rerun" if resume == "auto" else "resume"]
     assert job.run().steps()[0] == first_step
     assert (job.files() == plain("compiled_noise")) == (resume == "auto")

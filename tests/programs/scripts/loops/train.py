@@ -16,7 +16,8 @@ from kit import arrays, data, digest, point
 from mindspore import nn, ops
 
 EPOCHS = 8
-ms.device_context.cpu.op_tuning.threads_num(1)  # with more, even plain MindSpore differs between runs
+if sys.argv[1] != "random_operators" or "PLAIN_SHAPE" in os.environ:  # Muster itself keeps Dropout on one thread
+    ms.device_context.cpu.op_tuning.threads_num(1)  # with more, even plain MindSpore differs between runs
 if sys.argv[1] not in ("gan", "side_effects"):  # the others take a fraction of the time without the launch threads
     ms.runtime.launch_blocking()
 ms.set_seed(3)
@@ -223,11 +224,61 @@ def two_ranks():
 
 
 def add_noise(x):
-    return x + ops.standard_normal(x.shape)
+    return x + ops.standard_laplace(x.shape)
 
 
 def compiled_noise():
     run_simple(change=add_noise, wrap=ms.jit)
+
+
+class Noise(nn.Cell):
+    """Seeded operators that a cell keeps, and others that each call creates."""
+
+    def __init__(self):
+        super().__init__()
+        self.dropout = nn.Dropout(p=0.5)
+        self.normal = ops.StandardNormal(seed=4)
+        self.uniform = ops.UniformReal(seed=4)
+        self.integers = ops.UniformInt(seed=4)
+        self.choose = ops.Multinomial(seed=4)
+        self.shuffle = ops.RandomShuffle(seed=4)
+        self.limits = ms.Tensor(0, ms.int32), ms.Tensor(3, ms.int32)
+        self.ones = ops.ones((8, 1024))
+
+    def construct(self, x):
+        noise = self.dropout(self.ones)[:, -8:] + ops.dropout(self.ones)[:, -8:] + ops.dropout1d(self.ones[:, :8])
+        noise = noise + self.normal(x.shape) + self.uniform(x.shape) + self.integers(x.shape, *self.limits)
+        noise = noise + self.choose(self.ones[:, :3], 8) + ops.randn(8) + ops.StandardNormal(seed=5)(x.shape)
+        return x + self.shuffle(noise) / 10
+
+
+def random_operators():
+    """The same operators outside any call, under recomputation, in a graph, and in a differentiated graph."""
+    outside, recomputed, in_graph, in_gradient = (Noise().set_train() for _ in range(4))
+    recomputed.recompute()
+    unsaved = ops.StandardLaplace(seed=4)
+    weight = ms.Parameter(ops.ones((8, 8)), "weight")
+
+    @ms.jit
+    def perturb(x):
+        return in_graph(x)
+
+    @ms.jit
+    def perturb_with_gradient(x):
+        return in_gradient(x)
+
+    def forward(x):
+        return perturb_with_gradient(recomputed(weight * x + unsaved(x.shape))).square().mean()
+
+    gradient = ms.value_and_grad(forward, None, weight)
+
+    def step(x, y):
+        loss, change = gradient(perturb(outside.construct(x)))
+        ops.assign_sub(weight, change)
+        return loss
+
+    dataset = data()
+    report(losses=train(step, lambda: dataset), weight=digest([weight]))
 
 
 def late_effect():
