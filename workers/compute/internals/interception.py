@@ -2,11 +2,11 @@
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from mindspore import Tensor, grad, nn, set_seed
+from mindspore import Parameter, Tensor, grad, nn, set_seed
 from mindspore.dataset.engine.iterators import Iterator
 from mindspore.ops.composite import base
 
@@ -18,6 +18,8 @@ SCALAR_READS = "item", "_item", "tolist", "get_bytes", "__bool__", "__int__", "_
 TEXT_READS = "__str__", "__repr__"
 ARRAY_READS = "asnumpy", "numpy"
 """On a CPU, the result shares the tensor's memory. `__array__` calls the first."""
+ABANDONED_REFERENCES = 4
+"""From the original, the clone's own `param_info`, a loop variable and the argument of `getrefcount`."""
 
 
 def intercept(undo: ExitStack, owner: Any, name: str, hook: Hook) -> None:
@@ -69,6 +71,12 @@ def leave_unstarted(iterator: Any, data: Any) -> None:
 def is_first_call(cell: nn.Cell) -> bool:
     """Return whether a call is the first of a cell with parameters, which initializes them."""
     return not (cell._is_check_and_refresh or cell._init_flag) and bool(cell._params)
+
+
+def list_abandoned_clones(parameters: Mapping[str, Parameter]) -> set[int]:
+    """Return the ids of the results of `clone` that only their originals keep. The mapping must be a weak one."""
+    originals = (getattr(item.param_info, "cloned_obj", []) for item in parameters.values())
+    return {id(item) for clones in originals for item in clones if sys.getrefcount(item) <= ABANDONED_REFERENCES}
 
 
 def get_operator_seeds() -> dict[Any, int]:

@@ -176,6 +176,23 @@ def graph_mode():
     report(net, losses=train(cell, lambda: dataset))
 
 
+def folds():
+    """Finished networks are in an unfinished list, and MindSpore keeps their optimizers. `x` is also a global."""
+    dataset = ds.GeneratorDataset(Source(), ["x", "y"], shuffle=True).batch(8)
+
+    def train_fold(fold):
+        global x
+        net, optimizer = build()
+        step = make_step(net, optimizer)
+        for epoch in range(2 * fold, 2 * fold + 2):
+            for index, (x, y) in enumerate(dataset):
+                point(f"step-{epoch * 3 + index}")
+                step(x, y)
+        return net
+
+    report(*[train_fold(fold) for fold in range(EPOCHS // 2)])
+
+
 class Counting(nn.Cell):
     def __init__(self):
         super().__init__()

@@ -266,7 +266,7 @@ def _list_references(function: types.FunctionType, *, follows_globals: bool) -> 
         yield from ((name, child) for child in gc.get_referents(cell))
     if _is_project_function(function):
         yield "defaults", (function.__defaults__, function.__kwdefaults__)
-        names = list_operands(code, "_GLOBAL") if follows_globals else ()
+        names = list_operands(code, "LOAD_GLOBAL") if follows_globals else ()
         yield from ((name, function.__globals__[name]) for name in sorted(names) if name in function.__globals__)
 
 

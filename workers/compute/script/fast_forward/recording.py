@@ -28,6 +28,7 @@ from workers.compute.script.fast_forward.heap import (
     list_unreached,
     walk,
 )
+from workers.compute.script.fast_forward.parameters import CreatedParameters
 from workers.compute.script.fast_forward.reads import Reads
 from workers.compute.script.fast_forward.tape import Event, Owner, Tape
 from workers.compute.script.rng import RANDOM_OPERATORS, find_randomness
@@ -66,6 +67,7 @@ class Recording:
         self._compiler = compiler
         self._reads = Reads(self.tape)
         self._batches = Batches(self.tape, DataState(**saved["data"]) if saved else DataState())
+        self._created = CreatedParameters(self.tape)
         self._graphs = Graphs(self.tape)
         self._calls = Calls(self.tape, self._reads, self._batches, self._graphs)
         self._calls.on_training = self._compare_start
@@ -83,6 +85,7 @@ class Recording:
         self._reads.install(self._undo)
         self._batches.install(self._undo)
         self._calls.install(self._undo)
+        self._created.install(self._undo)
         self._compiler.listener = self._graphs
         RANDOM_OPERATORS.observe = self._graphs.observe_operator
 
@@ -167,6 +170,9 @@ class Recording:
                 tensors[path] = key = keys.setdefault(id(item), f"state/{len(keys)}")
                 if key not in arrays:
                     arrays[key] = to_array(item).copy()
+        self._keep_parameters(heap, tensors)  # first, which releases those of an earlier phase
+        created = self._created.select_unreached(heap.tensors.values())
+        arrays |= {name: to_array(item).copy() for name, item in created.items()}
         self.tape.flush()
         calls = self._calls
         state = {
@@ -177,7 +183,8 @@ class Recording:
             "values": self._select_values(heap),
             "skipped": heap.skipped,
             "tensors": tensors,
-            "unreached": set(map(_digest_tensor, list_unreached(heap.tensors.values()))),
+            "created": list(created),
+            "unreached": set(map(_digest_tensor, self._list_unnamed(heap))),
             "generators": read_generators(self._batches.list_exposed()),
             "generator_objects": {path: to_array(item.get_state()).copy() for path, item in heap.generators.items()},
             "data": {"read": data.read, "changing": data.changing, "last_batches": data.last_batches},
@@ -185,7 +192,6 @@ class Recording:
             "clocks": self._reads.read_clocks(),
             "inexactness": self.inexactness,
         }
-        self._keep_parameters(heap, tensors)
         calls.results.clear()  # as after a restore
         place = calls.next_site, calls.sites[calls.next_site].calls
         return Capture(state, arrays, networks, _list_trained(self.networks, keys), place)
@@ -218,7 +224,9 @@ class Recording:
         stored = {path: arrays[each] if type(each) is str else each for path, each in saved["tensors"].items()}
         for path in heap.tensors.keys() ^ stored.keys() | heap.generators.keys() ^ saved["generator_objects"].keys():
             tape.distrust(compact("heard_resume_other_state", path))
-        for path in _restore_tensors({path: item for path, item in heap.tensors.items() if path in stored}, stored):
+        stored |= {name: arrays[name] for name in saved["created"]}
+        tensors = heap.tensors | dict(self._created.by_name.items())
+        for path in _restore_tensors({path: item for path, item in tensors.items() if path in stored}, stored):
             tape.distrust(compact("heard_resume_other_state", path))
         for path in heap.generators.keys() & saved["generator_objects"].keys():
             heap.generators[path].set_state(ms.Tensor(saved["generator_objects"][path]))
@@ -240,14 +248,17 @@ class Recording:
         for path in list_differences(saved["values"], values):
             if saved["values"].get(path) != heap.values.get(path):
                 self.tape.distrust(compact("heard_resume_other_state", path))
-        reached = [*heap.tensors.values(), *self._compiler.bindings.list_memory()]
         for is_last_try in (False, True):
-            other = [item.shape for item in list_unreached(reached) if _digest_tensor(item) not in saved["unreached"]]
+            other = [item.shape for item in self._list_unnamed(heap) if _digest_tensor(item) not in saved["unreached"]]
             if not other:
                 return
             if is_last_try:
                 self.tape.distrust(compact("heard_resume_unnamed_tensor", other[0]))
             gc.collect()
+
+    def _list_unnamed(self, heap: Heap) -> list[ms.Tensor]:
+        named = *heap.tensors.values(), *self._created.by_name.values(), *self._compiler.bindings.list_memory()
+        return list_unreached(named)
 
 
 def _name(path: str) -> str:
