@@ -40,6 +40,8 @@ MAX_INCIDENTAL = 32
 """The number of values, such as handles and host names, that may differ between two starts of a script."""
 WALK_SHARE = 0.01
 """The share of the time that the search for new networks may take."""
+FREE_WALKS = 100
+"""These first searches are never put off, so that the final weights are those of the last fold, however short it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,7 @@ class Recording:
         self._incidental: dict[tuple[str, int], int] = {}
         """The first attempt's value for each name and value that differs from the start."""
         self._parameters: dict[str, ms.Tensor] = {}
+        self._walks = 0
         self._next_walk = 0.0
         self.networks: list[nn.Cell] = []
         """The trainable networks, which the script's variables may no longer hold when it ends."""
@@ -124,7 +127,8 @@ class Recording:
     def find_networks(self) -> None:
         """Update `networks` if the script may have created one."""
         started = time.monotonic()
-        if self._calls.has_new_cells and started >= self._next_walk:
+        if self._calls.has_new_cells and (self._walks < FREE_WALKS or started >= self._next_walk):
+            self._walks += 1
             self._calls.has_new_cells = False
             self.networks = _select_networks(self._walk(()).cells)
             self._next_walk = started + (time.monotonic() - started) / WALK_SHARE
@@ -289,8 +293,8 @@ def _restore_tensors(tensors: Mapping[str, ms.Tensor], stored: Mapping[str, Arra
     return [path for path, item in ordered if not _is_equal(item, stored[path])]
 
 
-def _select_networks(cells: Iterable[nn.Cell]) -> list[nn.Cell]:
-    """Return the outermost cells that have trainable parameters and contain no optimizer."""
+def _select_networks(cells: list[nn.Cell]) -> list[nn.Cell]:
+    """Return the outermost cells that have trainable parameters and contain no optimizer, the main network first."""
     networks: dict[frozenset[int], nn.Cell] = {}
     covered: set[int] = set()
     for cell in cells:
@@ -302,7 +306,9 @@ def _select_networks(cells: Iterable[nn.Cell]) -> list[nn.Cell]:
         parameters = list(cell.get_parameters())
         if any(item.requires_grad for item in parameters):
             networks.setdefault(frozenset(map(id, parameters)), cell)
-    return [cell for own, cell in networks.items() if not any(own < other for other in networks)]
+    updated = {id(item) for cell in cells if is_optimizer(cell) for item in cell.get_parameters()}
+    outermost = (own for own in networks if not any(own < other for other in networks))
+    return [networks[own] for own in sorted(outermost, key=updated.isdisjoint)]  # a teacher has no optimizer
 
 
 def _name_parameters(networks: Iterable[nn.Cell]) -> tuple[dict[int, str], list[dict[str, str]]]:
