@@ -8,12 +8,14 @@ import pytest
 
 from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
 from tests.support.eventually import eventually
+from workers.common.storage.checkpoints.verifying import find
+from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import RESTART
 
 pytestmark = pytest.mark.mindspore
 
 LOOPS = ROOT / "tests/programs/scripts/loops"
-RANKS = {"two_ranks": 2}
+RANKS = {"two_ranks": 2, "folds": 2}
 
 
 class LoopJob(Job):
@@ -98,3 +100,28 @@ def test_seeded_noise_in_a_graph_resumes_only_on_request(servers, plain, tmp_pat
     assert [record.kind for record in job.events] == ["rerun" if resume == "auto" else "resume"]
     assert job.run().steps()[0] == first_step
     assert (job.files() == plain("compiled_noise")) == (resume == "auto")
+
+
+def test_a_warm_up_leaves_model_train_its_progress(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "warm_up").run("kill", "0/step-4")
+    assert "0/step-1" not in job.run("kill", "0/step-6").points()
+    job.variables = lambda rank: {"REPEATS_WARM_UP": "1"}
+    job.run("kill", "step-7")
+    assert "fast_forward" not in find(job.storage, job.name, None).manifest["head"]
+
+
+def test_the_scripts_handlers_do_not_disturb_a_stop(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "guarded").run("pause", "step-9")
+    assert job.report.state == "stopped"
+    with job.launch("sigterm-1") as (ranks, members):  # during the fast-forward
+        eventually(lambda: ranks[0].report.notice, TIMEOUT_SECONDS)
+        ranks[0].send(Plan(job.name, job.generation + 1, 1, members, "", None, is_closing=True))
+        eventually(ranks[0].has_exited, TIMEOUT_SECONDS)
+    assert ranks[0].report.state == "stopped"
+
+
+def test_the_final_checkpoint_has_the_last_trained_network(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "folds").run()
+    final = find(job.storage, job.name, None)
+    assert (final.number, final.step) == (job.report.result.checkpoint, 9)
+    assert len(final.manifest["head"]["networks"][0]) == 8

@@ -5,6 +5,7 @@ import datetime
 import json
 import os
 import random
+import signal
 import sys
 import time
 import uuid
@@ -12,7 +13,7 @@ import uuid
 import mindspore as ms
 import mindspore.dataset as ds
 import numpy as np
-from kit import arrays, data, digest, point
+from kit import Points, arrays, data, digest, point
 from mindspore import nn, ops
 
 EPOCHS = 8
@@ -326,6 +327,53 @@ def own_resume():
             step(x, y)
         ms.save_checkpoint(net, "last.ckpt", append_dict={"epoch": epoch})
     report(net)
+
+
+def warm_up():
+    """`Model.train` follows a loop, whose result the script caches unless it is told otherwise."""
+    net, optimizer = build()
+    dataset = data()
+    if "REPEATS_WARM_UP" in os.environ or not os.path.exists("warm.ckpt"):
+        train(make_step(net, optimizer), lambda: dataset)
+        ms.save_checkpoint(net, "warm.ckpt")
+    ms.set_seed(4)
+    net, optimizer = build()
+    ms.load_checkpoint("warm.ckpt", net)
+    ms.Model(net, nn.CrossEntropyLoss(), optimizer).train(2, data(), [Points()])
+    report(net)
+
+
+def guarded():
+    """A step that skips a bad batch, and a SIGTERM handler that exits."""
+
+    def skip_errors(step):
+        def try_step(x, y):
+            try:
+                return step(x, y)
+            except:  # noqa: E722
+                return 0.0
+
+        return try_step
+
+    def preempt(epoch):
+        if os.environ.get("FAULT_POINT") == f"sigterm-{epoch}":
+            signal.raise_signal(signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    run_simple(wrap=skip_errors, after_epoch=preempt)
+
+
+def folds():
+    """Rank 1 trains one fold fewer. Each fold is a layer deeper, and has the same teacher."""
+    from mindspore.communication import get_rank, init
+
+    init()
+    teacher = nn.Dense(8, 8)
+    for fold in range(3 - get_rank()):
+        net, optimizer = build(*(nn.Dense(6, 6) for _ in range(fold)))
+        step = make_step(net, optimizer)
+        for x, y in data():
+            step(teacher(x), y)
 
 
 globals()[sys.argv[1]]()
