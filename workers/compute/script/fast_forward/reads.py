@@ -30,6 +30,7 @@ from workers.snapshot.nodes import is_project_file
 
 STEADY_CLOCKS = "perf_counter", "monotonic", "process_time", "thread_time"
 """Their origin differs between processes or nodes, so they continue from the checkpoint's readings."""
+NANOSECOND_CLOCKS = {f"{name}_ns": name for name in STEADY_CLOCKS}
 CLOCKS = "time", "time_ns", "strftime", "localtime", "gmtime", "ctime", "asctime"
 MEMORY_STATISTICS = "memory_allocated", "max_memory_allocated", "memory_reserved", "max_memory_reserved"
 COPYING_FILES = "train/serialization.py", "common/parameter.py"
@@ -70,7 +71,7 @@ class Reads:
     def install(self, undo: ExitStack) -> None:
         """Intercept the reads until `undo` is closed."""
         intercept_reads(undo, self._read_value, self._read_array)
-        functions = [(time, name) for name in (*CLOCKS, *STEADY_CLOCKS, *(f"{name}_ns" for name in STEADY_CLOCKS))]
+        functions = [(time, name) for name in (*CLOCKS, *STEADY_CLOCKS, *NANOSECOND_CLOCKS)]
         functions += [(timeit, "default_timer"), (resource, "getrusage"), (psutil, "virtual_memory")]
         functions += [(ms.runtime, name) for name in MEMORY_STATISTICS]
         hooks: list[tuple[Any, str, Callable[..., Any]]] = [(*each, self._measure) for each in functions]
@@ -96,8 +97,9 @@ class Reads:
         if not _is_project(caller.f_code.co_filename):
             return read(*args, **kwargs)
         name = read.__name__
-        if offset := self._offsets.get(name.removesuffix("_ns")):
-            shift = round(offset * 1e9) if name.endswith("_ns") else offset
+        clock = NANOSECOND_CLOCKS.get(name, name)
+        if offset := self._offsets.get(clock):
+            shift = offset if clock == name else round(offset * 1e9)
             return self._observe(name, caller, lambda: read() + shift)
         return self._observe(name, caller, lambda: read(*args, **kwargs))
 
@@ -120,9 +122,8 @@ class Reads:
         caller = sys._getframe(2)
         if not self._is_logged(caller):
             return read(tensor, *args, **kwargs)
-        if tape.is_playing and tensor.has_init:  # the first read initializes it, and draws random numbers
-            with tape.muted():
-                tensor.init_data()
+        if tape.is_playing and tensor.init is not None:  # the first read initializes it, and draws random numbers
+            self._call_muted(tensor.asnumpy)
         return self._observe("read", caller, lambda: read(tensor, *args, **kwargs))
 
     def _read_array(self, read: Callable[..., Any], tensor: ms.Tensor, /, *args: Any, **kwargs: Any) -> Any:

@@ -14,6 +14,7 @@ import numpy as np
 
 from workers.common.errors import CorruptFile
 from workers.common.messages.compact import compact
+from workers.compute.device.arrays import wrap_array
 
 Event = tuple[Any, ...]
 """A site, followed by what the script has observed there."""
@@ -196,7 +197,7 @@ class Tape:
         if type(kind) is tuple:
             if content == "bfloat16":
                 return ms.Tensor(np.zeros(kind, np.float32), ms.bfloat16)
-            return ms.Tensor.from_numpy(np.zeros(kind, content))
+            return wrap_array(np.zeros(kind, content))
         if kind == "dict":
             return {key: self.make_zeros(each) for key, each in content}
         if kind in ("tuple", "list"):
