@@ -2,20 +2,26 @@
 
 import json
 import re
+from itertools import pairwise
 
 import pytest
 
 from tests.cann.node import create_node
+from tests.cann.traces import Trace
 from tests.resume.harness import Job, fork_servers
 from workers.common.wire.devices import DEVICE_VARIABLE
+from workers.common.wire.protocol import Cadence
 
 pytestmark = pytest.mark.mindspore
 
 
 @pytest.fixture
-def job(tmp_path):
-    node = create_node(tmp_path)
+def node(tmp_path):
+    return create_node(tmp_path)
 
+
+@pytest.fixture
+def job(tmp_path, node):
     def select_npu(rank):
         return node.variables | {DEVICE_VARIABLE: "npu", "ASCEND_RT_VISIBLE_DEVICES": str(rank)}
 
@@ -47,3 +53,21 @@ def test_collectives_match_numpy_and_a_killed_script_resumes_to_the_undisturbed_
     assert job.run().points()[0] == "1/step-3"
     assert read_digests(job) == sorted(2 * undisturbed)
     assert [json.loads(job.files()[f"result-{rank}.json"])["updates"] for rank in range(2)] == [6, 6]
+
+
+def count_waits_per_update(trace):
+    """Return how often the host waited for the device between two updates of the optimizer's first parameter."""
+    updates = [index for index, event in enumerate(trace.events) if event.call and "Momentum" in event.call.name]
+    return [Trace(trace.events[begin:end]).synchronizations for begin, end in pairwise(updates[::4])]
+
+
+def test_an_own_loop_is_recorded_without_a_wait_for_the_device_and_survives_a_kill(job, node):
+    job.fields |= {"script": ("loop_on_hccl.py",), "checkpoint": Cadence(10, 0)}
+    undisturbed = read_digests(job.run("kill", "end"))
+    waits = [count_waits_per_update(trace) for trace in node.read_traces()]
+    # A rank also waits if its peer is late, but that excuses only one of them.
+    assert [*map(min, *waits)][:8] == [0] * 8
+    assert all(each[9] for each in waits), "the checkpoint reads the device"
+    assert job.run().points()[0] == "step-11"
+    assert (read_digests(job), len(undisturbed)) == (undisturbed, 2)
+    assert job.events[0].name_parts["kind"] == "heard_resume_proved"

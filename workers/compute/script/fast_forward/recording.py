@@ -262,7 +262,9 @@ class Recording:
 
     def _list_unnamed(self, heap: Heap) -> list[ms.Tensor]:
         named = *heap.tensors.values(), *self._created.by_name.values(), *self._compiler.bindings.list_memory()
-        return list_unreached(named)
+        # On an NPU, a generator's seed parameter keeps the random value of the import, whatever its state is.
+        members = (item for generator in heap.generators.values() for item in vars(generator).values())
+        return list_unreached((*named, *members))
 
 
 def _name(path: str) -> str:
