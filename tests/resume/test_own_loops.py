@@ -79,6 +79,17 @@ def test_a_wrong_fast_forward_is_rerun(servers, plain, tmp_path, shape, cause, t
     assert job.files() == plain(shape)
 
 
+def test_state_outside_plain_variables_is_restored(servers, plain, tmp_path):
+    job = LoopJob(servers, tmp_path, "trainer").run("kill", "step-11").run()
+    assert job.steps()[0] == 9
+    assert job.files() == plain("trainer")
+
+
+def test_a_meaningless_zero_is_not_taken_for_a_constant(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "running_sum").run("kill", "step-11")
+    assert "in no variable" in [job.run_to_verdict() for _ in range(2)][-1]
+
+
 def test_a_script_that_resumes_itself_is_left_alone(servers, plain, tmp_path):
     job = LoopJob(servers, tmp_path, "own_resume").run("kill", "step-13")
     assert "last.ckpt" in job.run_to_verdict()

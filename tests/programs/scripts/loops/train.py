@@ -2,6 +2,7 @@
 
 import ctypes
 import datetime
+import functools
 import json
 import os
 import random
@@ -315,6 +316,55 @@ def hidden_state():
     """The C library's generator, which only the witness can notice."""
     libc = ctypes.CDLL(None)
     run_simple(change=lambda x: x * (libc.lrand48() % 7 - 3))
+
+
+class Trainer:
+    """State in unusual places. Its source draws from NumPy's generator, also while the loop validates."""
+
+    def __init__(self):
+        self.net, self.optimizer = build(kind=nn.SGD)
+        self.x, self.y = arrays()
+        self.steps = 0
+        self.update = make_step(self.net, self.optimizer, self.change)
+
+    def generate(self):
+        for x, y in zip(self.x, self.y, strict=True):
+            time.sleep(0.002)
+            yield x + np.float32(np.random.rand()), y
+
+    def change(self, x):
+        return x * random.random() if self.steps in (7, 22) else x
+
+    def step(self, x, y):
+        point(f"step-{self.steps}")
+        loss = self.update(x, y)
+        self.steps += 1
+        weight = self.net[0].weight
+        weight.total = getattr(weight, "total", 0) + weight * 1
+        return loss
+
+
+def trainer():
+    state = Trainer()
+    iterator = ds.GeneratorDataset(state.generate, ["x", "y"]).batch(8).create_tuple_iterator(num_epochs=EPOCHS)
+    validation = ds.GeneratorDataset(lambda: iter([arrays(1)] * 3), ["x", "y"])
+    factors = iter(np.linspace(1, 2, 3 * EPOCHS).tolist())
+    score = nn.WithLossCell(state.net, lambda logits, y: logits.sum() * next(factors))
+    losses = []
+    for _ in range(EPOCHS):
+        losses.append(float(sum([state.step(x, y) for x, y in iterator])))
+        losses += [float(score(x, y)) for x, y in validation]
+    report(state.net, losses=losses, total=digest([state.net[0].weight.total]))
+
+
+def running_sum():
+    """The sum is in no variable. In a fast-forward it is zero, as some constants are."""
+    step = make_step(*build(kind=nn.SGD))
+    constant = functools.cache(lambda: ms.Tensor(0.0))
+    constant()
+    steps = iter(range(3 * EPOCHS))
+    totals = [float(sum(point(f"step-{next(steps)}") or step(x, y) for x, y in data())) for _ in range(EPOCHS)]
+    report(totals=totals)
 
 
 def own_resume():

@@ -8,13 +8,15 @@ import collections
 import functools
 import gc
 import inspect
+import operator
 import random
 import sys
 import types
 from argparse import Namespace
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, count, islice
 from typing import Any
 
 import mindspore as ms
@@ -98,7 +100,10 @@ def list_differences(left: Mapping[str, int], right: Mapping[str, int]) -> list[
 
 
 def walk(roots: Children, skipped: Collection[object] = (), *, follows_globals: bool = False) -> Heap:
-    """Walk from `roots`, but not into the objects whose id or path is in `skipped`."""
+    """Walk from `roots`, but not into the objects whose id or path is in `skipped`.
+
+    A trainer whose method is a dataset's source changes while the pipeline runs. Only its own values are skipped.
+    """
     heap = Heap()
     seen: dict[int, Any] = {}  # it keeps temporary objects alive, so that their ids stay unique
     queue = collections.deque((str(path), item, 0, True) for path, item in roots)
@@ -106,16 +111,19 @@ def walk(roots: Children, skipped: Collection[object] = (), *, follows_globals: 
         path, item, owner, is_compared = queue.popleft()
         kind: Any = type(item)
         if kind in SCALARS or issubclass(kind, (*ATOMS, np.ndarray)):
-            if skipped and (id(item) in skipped or path in skipped):
+            if skipped and (id(item) in skipped or path in skipped or owner in skipped):
                 heap.skipped.add(path)
             else:
                 heap.add_value(path, item, owner, is_compared=is_compared)
         elif issubclass(kind, ms.Tensor):
             heap.tensors[path] = item
             heap.owners[path] = owner
+            if issubclass(kind, ms.Parameter) and id(item) not in seen:
+                seen[id(item)] = item
+                queue.extend((f"{path}.{key}", child, id(item), False) for key, child in _list_attached(item))
         elif id(item) not in seen and not _is_opaque(kind):
             seen[id(item)] = item
-            if id(item) in skipped or path in skipped:
+            if path in skipped or (id(item) in skipped and not _holds_cell(item)):
                 heap.skipped.add(path)
             elif issubclass(kind, ms.Generator):
                 heap.generators[path] = item
@@ -126,6 +134,18 @@ def walk(roots: Children, skipped: Collection[object] = (), *, follows_globals: 
                 children = _list_children(item, follows_globals=follows_globals)
                 queue.extend((f"{path}.{key}", child, id(item), is_compared) for key, child in children)
     return heap
+
+
+def _holds_cell(item: Any) -> bool:
+    children = (child for _, child in _list_children(item, follows_globals=False))
+    return any(issubclass(type(each), nn.Cell) for each in chain([item], children))
+
+
+def _list_attached(parameter: ms.Parameter) -> Children:
+    """Yield the tensors that a script has attached to a parameter, such as `grad`."""
+    for name, value in vars(parameter).copy().items():
+        if issubclass(type(value), ms.Tensor) and name != "init_mode" and not name.startswith("_"):
+            yield name, value
 
 
 def digest_value(item: Any) -> int:
@@ -289,10 +309,21 @@ def _list_contents(item: Any) -> Children:
         yield "state", _read_generator(item)
     elif kind is types.MethodType or kind is functools.partial or _is_iterator(kind):
         yield from enumerate(gc.get_referents(item))
+        yield "position", _find_position(item)
 
 
 def _is_iterator(kind: type) -> bool:
     return kind.__module__ in ITERATOR_MODULES and hasattr(kind, "__next__")
+
+
+def _find_position(iterator: Any) -> object:
+    """Return a value that changes as a built-in iterator advances, unless that would run the script's `__len__`."""
+    if type(iterator) is count:
+        return repr(iterator)
+    is_native = all(type(each).__module__ in ("builtins", "numpy") for each in gc.get_referents(iterator))
+    with suppress(TypeError, OverflowError):
+        return operator.length_hint(iterator) if is_native else None
+    return None
 
 
 def _read_generator(generator: Any) -> Any:

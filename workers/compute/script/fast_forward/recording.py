@@ -2,6 +2,7 @@
 
 import gc
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
@@ -16,7 +17,7 @@ from workers.compute.script.cells import is_optimizer, to_array
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.fast_forward.batches import Batches, DataState
 from workers.compute.script.fast_forward.calls import PROBED_PARAMETERS, Calls, Site
-from workers.compute.script.fast_forward.generators import read_generators, write_generators
+from workers.compute.script.fast_forward.generators import read_generators
 from workers.compute.script.fast_forward.graphs import Graphs
 from workers.compute.script.fast_forward.heap import (
     Heap,
@@ -179,6 +180,7 @@ class Recording:
         arrays |= {name: to_array(item).copy() for name, item in created.items()}
         self.tape.flush()
         calls = self._calls
+        losses = self._list_unnamed_losses(heap)
         state = {
             "events": self.tape.position,
             "step": calls.step,
@@ -188,7 +190,8 @@ class Recording:
             "skipped": heap.skipped,
             "tensors": tensors,
             "created": list(created),
-            "unreached": set(map(_digest_tensor, self._list_unnamed(heap))),
+            "unreached": dict(Counter(map(_digest_tensor, self._list_unnamed(heap)))),
+            "losses": {position: to_array(item).copy() for position, item in losses.items()},
             "generators": read_generators(self._batches.list_exposed()),
             "generator_objects": {path: to_array(item.get_state()).copy() for path, item in heap.generators.items()},
             "data": {"read": data.read, "changing": data.changing, "last_batches": data.last_batches},
@@ -199,6 +202,10 @@ class Recording:
         calls.results.clear()  # as after a restore
         place = calls.next_site, calls.sites[calls.next_site].calls
         return Capture(state, arrays, networks, _list_trained(self.networks, keys), place)
+
+    def _list_unnamed_losses(self, heap: Heap) -> dict[int, ms.Tensor]:
+        reached = set(map(id, heap.tensors.values()))
+        return {position: item for position, item in self._calls.losses.items() if id(item) not in reached}
 
     def read_networks(self) -> tuple[dict[str, Array], list[dict[str, str]], frozenset[str]]:
         """Return copies of the networks' parameters, and their keys as in `Capture`."""
@@ -228,6 +235,13 @@ class Recording:
         stored = {path: arrays[each] if type(each) is str else each for path, each in saved["tensors"].items()}
         for path in heap.tensors.keys() ^ stored.keys() | heap.generators.keys() ^ saved["generator_objects"].keys():
             tape.distrust(compact("heard_resume_other_state", path))
+        unchecked = self._batches.list_unchecked()
+        for path, item in heap.tensors.items():
+            if id(item) in unchecked and not _is_equal(item, stored.get(path)):  # it has prefetched the wrong values
+                tape.distrust(compact("heard_resume_other_state", path))
+        for position, item in self._list_unnamed_losses(heap).items():
+            if position in saved["losses"]:
+                restore_tensor(item, saved["losses"][position])
         stored |= {name: arrays[name] for name in saved["created"]}
         tensors = heap.tensors | dict(self._created.by_name.items())
         for path in _restore_tensors({path: item for path, item in tensors.items() if path in stored}, stored):
@@ -235,7 +249,7 @@ class Recording:
         for path in heap.generators.keys() & saved["generator_objects"].keys():
             heap.generators[path].set_state(ms.Tensor(saved["generator_objects"][path]))
         self._check_python(saved)
-        write_generators(saved["generators"])
+        self._batches.write_generators(saved["generators"])
         if not self._graphs.kernels.write(saved["kernels"]):
             tape.distrust(compact("heard_resume_other_kernels"))
         self._reads.continue_clocks(saved["clocks"])
@@ -253,7 +267,10 @@ class Recording:
             if saved["values"].get(path) != heap.values.get(path):
                 self.tape.distrust(compact("heard_resume_other_state", path))
         for is_last_try in (False, True):
-            other = [item.shape for item in self._list_unnamed(heap) if _digest_tensor(item) not in saved["unreached"]]
+            # They are counted, because a meaningless zero also equals a constant of the script or of MindSpore.
+            found = [(_digest_tensor(item), item.shape) for item in self._list_unnamed(heap)]
+            surplus = Counter(digest for digest, _ in found) - Counter(saved["unreached"])
+            other = [shape for digest, shape in found if digest in surplus]
             if not other:
                 return
             if is_last_try:
