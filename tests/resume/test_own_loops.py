@@ -54,6 +54,7 @@ def plain(servers, tmp_path_factory):
 def test_a_loop_resumes_after_a_kill_and_a_pause(servers, plain, tmp_path, shape):
     job = LoopJob(servers, tmp_path, shape).run("kill", "step-11")
     assert "fast-forwards" in job.texts()
+    assert "cannot prove" not in job.texts()
     job.run("pause", "step-17")
     assert job.steps()[0] == 9, "it shows neither the steps before its checkpoint, nor step 8, which has begun there"
     assert "bitwise" in job.texts()

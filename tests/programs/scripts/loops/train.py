@@ -91,6 +91,7 @@ def tutorial():
         return loss
 
     def validate(epoch):
+        state["fold"] = np.random.RandomState(epoch).randint(5)
         net.set_train(False)
         correct = sum((net(x).argmax(1) == y).asnumpy().sum() for x, y in validation)
         loss = sum(nn.CrossEntropyLoss()(net(x), y) for x, y in validation)

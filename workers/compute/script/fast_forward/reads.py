@@ -108,7 +108,8 @@ class Reads:
             caller = caller.f_back
         if not _is_project(caller.f_code.co_filename):
             return draw(size)
-        if self._tape.is_training:
+        # `RandomState(seed)` draws entropy too, and discards it.
+        if self._tape.is_training and "RandomState" not in caller.f_code.co_names:
             self._tape.randomness = compact("heard_resume_entropy", self._tape.locate("urandom", caller))
         return self._observe("urandom", caller, lambda: draw(size))
 
