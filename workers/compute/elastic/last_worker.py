@@ -1,4 +1,9 @@
-"""A second start of an elastic script, as its last worker. It shows whether the script divides its data itself."""
+"""A second start of an elastic script, as its last worker. It shows whether the script divides its data itself.
+
+If a source has no `num_shards`, the script may divide the data itself, so each rank also runs it as the last worker,
+and compares the samples. An integer attribute of a Python sampler that grows with the rank is set for each worker. Any
+other difference is refused.
+"""
 
 import os
 import pickle

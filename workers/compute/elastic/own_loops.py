@@ -1,4 +1,7 @@
-"""Refusal of a training step that a script makes outside its `Model.train` call."""
+"""Refusal of a training step that a script makes outside its `Model.train` call.
+
+A compiled step calls no optimizer in Python, so a few parameters are compared around every compiled call before it.
+"""
 
 import threading
 from collections.abc import Callable, Iterable

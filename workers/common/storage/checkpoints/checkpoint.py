@@ -5,6 +5,10 @@ a completion marker. Publishing the manifest commits the checkpoint. See docs/de
 
 On an accelerator, a rank downloads only its shard. Tensors are assigned by size before any is read. Frozen and trained
 tensors are divided separately, so a large embedding does not push the trained state onto other ranks.
+
+To verify a file in a folder, a rank reads it back after it has left the page cache. On an object store, it compares the
+ETag with the MD5 of the parts, and reads the file back only if they differ. This needs no setting, and a store that
+computes no MD5 cannot pass by accident.
 """
 
 import heapq
