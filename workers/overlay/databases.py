@@ -48,6 +48,13 @@ def find_main_file(path: Path) -> Path:
     return next((Path(str(path).removesuffix(each)) for each in SUFFIXES if path.name.endswith(each)), path)
 
 
+def has_write_lock(descriptor: int) -> bool:
+    """Return whether a database's descriptor holds the lock of a write transaction."""
+    with suppress(FileNotFoundError):  # closed by another thread
+        return " WRITE " in Path(f"/proc/self/fdinfo/{descriptor}").read_text()
+    return False
+
+
 def list_databases(journal: Journal) -> list[Path]:
     """Return the real databases whose files a run has opened for writing. Call it after leaving the view."""
     return sorted(filter(is_database, set(map(find_main_file, journal.list_paths(*CHANGES)))))

@@ -285,6 +285,7 @@ class Training:
                 Path(each.path).is_relative_to(self._files.workdir) and (each.retained or each.size < 0)
                 for each in files
             )
+        is_harmless &= not self._files.has_made_folders
         own = np.array([attempt.channel.report.step_seconds, not is_harmless], np.float32)
         seconds, does_harm = self._gather(own).max(axis=0)
         steps = count_witness_steps(float(seconds))

@@ -33,11 +33,12 @@ from workers.snapshot.streams import ARCHIVE_TYPES, OPEN_STREAMS
 
 MAX_COPY_BYTES = 256 << 20
 RETAINED_SNAPSHOTS = 3
+JOURNAL_PREFIX = "journal-"
 WRITER_THREADS = ("MainThread", "asyn_save_ckpt")
 """Other threads, such as dataset workers that fill a cache, may be in the middle of a write at any step."""
 NUMBERED_CHECKPOINT = re.compile(r"-\d+_\d+\.(ckpt|safetensors)$")
 """`ModelCheckpoint` counts these files to rotate them, so those of repeated steps must not exist yet."""
-EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree", "os.link", "os.symlink"})
+EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree", "os.link", "os.symlink", "os.mkdir"})
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -66,14 +67,14 @@ class FileTracker:
         self.store = store.resolve()
         self.rank = rank
         self._pid = os.getpid()
-        self._journal = self.store / f"journal-{rank}"
+        self._journal = self.store / f"{JOURNAL_PREFIX}{rank}"
         self.store.mkdir(parents=True, exist_ok=True)
         self._suffix = "/".join(["", *self._workdir.split("/")[-3:]])
         """The end of the working directory's path, /JOB/files/, which is the same on every node."""
         self._own_entries = [
             (self.relocate_path(path), call, flag) for path, call, flag in _read_journal(self._journal)
         ]
-        journals = self.store.glob("journal-*")
+        journals = self.store.glob(f"{JOURNAL_PREFIX}*")
         earlier = {self.relocate_path(path) for journal in journals for path, _, _ in _read_journal(journal)}
         self._stale = {path: stamp for path in earlier if (stamp := read_stamp(path))}
         self.earlier_files = dict(self._stale).keys()
@@ -81,6 +82,7 @@ class FileTracker:
         self._written: dict[str, bool] = {}
         """Whether each file was last written by a rename."""
         self._destroyed: set[str] = set()
+        self._disowned: set[str] = set()
         self._versions: dict[str, Version] = {}
         self._dirty: set[str] = set()
         self._recent: deque[set[str]] = deque()
@@ -93,6 +95,8 @@ class FileTracker:
         self._prefix_counts: Counter[str] = Counter()
         self.untracked = ""
         """The first renamed directory or new link, which a rollback cannot reproduce."""
+        self.has_made_folders = False
+        """Whether a call has created a folder in the working directory. A repeated `os.mkdir` of it would fail."""
         self.stale_read = ""
         """The first output of an earlier attempt that the script has read."""
         self.loop_read = ""
@@ -132,7 +136,11 @@ class FileTracker:
         target = args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0]
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
         with self.suspended(), contextlib.suppress(OSError, ValueError):
-            if path := self._resolve(target):
+            path = self._resolve(target)
+            if path and event == "os.mkdir":
+                is_new = path.startswith(self._workdir) and not os.path.lexists(path)
+                self.has_made_folders |= is_new and self.call >= 0
+            elif path:
                 is_directory = event == "os.rename" and Path(os.fsdecode(args[0])).is_dir()
                 is_irreversible = is_directory or event.endswith("link")
                 if self.call >= 0 and is_irreversible:
@@ -181,6 +189,10 @@ class FileTracker:
     def claim(self, paths: Iterable[str]) -> None:
         """Allow the rollback of files and folders that the job has created or emptied."""
         self._destroyed.update(paths)
+
+    def disown(self, paths: Iterable[str]) -> None:
+        """Prevent the rollback of files outside the working directory that other jobs write too."""
+        self._disowned.update(paths)
 
     def set_loop_outputs(self, paths: Iterable[str]) -> None:
         """Replace the outputs of an earlier attempt's own loop, for `loop_read`."""
@@ -278,7 +290,9 @@ class FileTracker:
 
     def owns(self, path: str) -> bool:
         """Return whether a file may be rolled back. Outside the working directory, other jobs may write to it."""
-        return path.startswith(self._workdir) or not self._destroyed.isdisjoint([path, *map(str, Path(path).parents)])
+        if path.startswith(self._workdir):
+            return True
+        return path not in self._disowned and not self._destroyed.isdisjoint([path, *map(str, Path(path).parents)])
 
     def is_retained(self, version: Version) -> bool:
         """Return whether the content of a version is intact in the store."""
@@ -376,7 +390,8 @@ def _put_back(source: Path, version: Version) -> None:
     if not path.exists() or not filecmp.cmp(source, path, shallow=False):
         if path.exists() and (path.stat().st_nlink > 1 or not os.access(path, os.W_OK)):
             path.unlink()
-        shutil.copyfile(source, path)  # in place, because the script may hold the file open
+        # In place, because the script may hold the file open. A deleted file also gets its permissions back.
+        (shutil.copyfile if path.exists() else shutil.copy)(source, path)
     os.utime(path, ns=(version.mtime_ns, version.mtime_ns))
 
 

@@ -8,6 +8,7 @@ dataset copies nothing.
 import contextlib
 import json
 import os
+import re
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -17,11 +18,12 @@ import msgspec
 
 from workers.overlay.view import list_library_folders
 from workers.script.fast_forward.outside_calls import MUSTER_FOLDER, TENSOR_SUFFIXES, find_caller
-from workers.snapshot.files import FileTracker, Version, read_stamp
+from workers.snapshot.files import JOURNAL_PREFIX, FileTracker, Version, read_stamp
 from workers.snapshot.keeping import KEPT_FOLDER
 from workers.snapshot.saves import CHECKPOINT_SUFFIXES
 
 PREFIX = "changes-"
+JSON_PATH = re.compile(r'"/(?:[^"\\\n]|\\.)*"')
 MAX_START_PATHS = 1000
 """Beyond this number, a folder that the start has created stands for its entries."""
 MAX_COPIED_RENAME_BYTES = 1 << 20
@@ -101,6 +103,17 @@ class ChangeJournal:
         """Return the entries of all ranks, the oldest first."""
         changes = (change for path in self._files.store.glob(f"{PREFIX}*") for change in self.read(path))
         return sorted(changes, key=lambda change: change.time_ns)
+
+    def list_paths_of_other_jobs(self, since_ns: int) -> set[str]:
+        """Return the paths in the other jobs' journals, of any kind of training, that have grown since a time."""
+        store = self._files.store
+        paths: set[str] = set()
+        for prefix in (PREFIX, JOURNAL_PREFIX):
+            for journal in store.parents[1].glob(f"*/{store.name}/{prefix}*"):
+                with contextlib.suppress(OSError, ValueError):  # a job that is being deleted, or another user's
+                    if journal.parent != store and journal.stat().st_mtime_ns >= since_ns:
+                        paths.update(map(json.loads, JSON_PATH.findall(journal.read_text())))
+        return paths
 
     def begin_training(self) -> None:
         """Replace the journal of an earlier attempt that this one does not resume."""

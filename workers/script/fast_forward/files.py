@@ -65,7 +65,7 @@ class LoopFiles:
     def __init__(self, files: FileTracker, scratch: Path, shared: Sequence[Path]) -> None:
         self._files = files
         self._scratch = scratch.resolve()
-        self._shared = [self._scratch, files.store.parent, find_cache_root(), *shared]
+        self._shared = [each.resolve() for each in (scratch, files.store.parent, find_cache_root(), *shared)]
         self._journal = ChangeJournal(files, self._shared)
         self._journal_path = self._journal.path
         self._observer = Observer(files, self._journal)
@@ -91,7 +91,7 @@ class LoopFiles:
 
     @property
     def has_outside_calls(self) -> bool:
-        """Whether the script has opened a connection or started a program."""
+        """Whether the script has opened a connection or a database, or started a program."""
         return self._observer.calls.has_calls
 
     @property
@@ -142,7 +142,18 @@ class LoopFiles:
             versions = tuple(retained.get(each.path, each) if each.size >= 0 else each for each in entries)
         if large := [each.path for each in versions if each.path in opened and each.size > MAX_COPY_BYTES]:
             self._problem = compact("heard_resume_file_lost", self._name(large[0]))
+        if database := self._find_open_transaction():
+            self._problem = compact("heard_resume_open_transaction", self._name(database))
         return FileState(versions)
+
+    def _find_open_transaction(self) -> str:
+        """Return a database with uncommitted changes, which could not move from its private copy to the real file."""
+        with self._files.suspended():
+            for writer in list_own_writers() if self._observer.databases else ():
+                database = str(databases.find_main_file(writer.path))
+                if database in self._observer.databases and databases.has_write_lock(writer.number):
+                    return database
+        return ""
 
     def _flush(self) -> set[str]:
         """Complete the pending writes, and return the files that the script holds open."""
@@ -197,6 +208,14 @@ class LoopFiles:
 
         self._observer.on_problem = stop_call
         self._observer.on_chdir = self._use_real_folder
+        self._observer.on_change = self._keep_private
+
+    def _keep_private(self, name: str) -> None:
+        """Cover a path in Muster's own folders that no earlier attempt has changed, such as ../run2."""
+        path = Path(name)
+        is_shared = not path.is_relative_to(self._scratch) and any(path.is_relative_to(each) for each in self._shared)
+        if self._view is not None and is_shared and not os.path.lexists(self._view.upper.locate(path)):
+            self._view.upper.cover(path)
 
     def _show_earlier(self, view: Overlay, changes: Iterable[Change]) -> None:
         """Undo this rank's changes in the view. Those of other ranks stay visible, because it may read their files."""
@@ -211,7 +230,7 @@ class LoopFiles:
                 view.upper.merge_folder(Path(name))
             elif before.retained and (place := view.upper.reserve(Path(name))):
                 with contextlib.suppress(OSError):  # `find_mismatch` reports a lost version
-                    shutil.copyfile(self._files.store / before.retained, place)
+                    shutil.copy(self._files.store / before.retained, place)
 
     def _use_real_folder(self, name: str) -> None:
         """Enter a real folder instead of its private stand-in, where forked workers would stay after the view ends."""
@@ -229,11 +248,17 @@ class LoopFiles:
             opened = self._flush()
             if other := self._find_other_path():
                 return compact("heard_resume_other_path", self._name(other))
-            self._files.claim(change.before.path for change in self._all if change.is_owned)
+            self._claim_outputs()
             later, current = self._plan_rollback(saved)
             needed = [each for each in later if each.retained or each.size > MAX_COPY_BYTES]
             lost = self._find_lost([*needed, *current], opened)
         return compact("heard_resume_file_lost", self._name(lost)) if lost else ""
+
+    def _claim_outputs(self) -> None:
+        """The first job of a sweep creates the table of results, but a rollback would cut the other jobs' rows."""
+        self._files.claim(change.before.path for change in self._all if change.is_owned)
+        if any(not change.before.path.startswith(f"{self._files.workdir}/") for change in self._all):
+            self._files.disown(self._journal.list_paths_of_other_jobs(self._all[0].time_ns))
 
     def _find_other_path(self) -> str:
         """Return a path that the recorded run did not write, such as one with a process id in its name."""
@@ -276,7 +301,7 @@ class LoopFiles:
         with self._files.suspended():
             opened = self._flush()
             archives = [each for each in self._find_gzip_streams() if isinstance(each, gzip.GzipFile)]
-            self._files.claim(change.before.path for change in self._all if change.is_owned)
+            self._claim_outputs()
             later, current = self._plan_rollback(saved)
             barrier()  # no rank may lose a file that its fast-forward still reads
             with self._files.view_lock:  # an upload must not store half of a rollback

@@ -44,6 +44,7 @@ class Observer:
         """SQLite's files, which other processes may use too, and which are therefore not rolled back."""
         self.on_problem: Callable[[str], None] = lambda _: None
         self.on_chdir: Callable[[str], None] = lambda _: None
+        self.on_change: Callable[[str], None] = lambda _: None
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
@@ -83,6 +84,7 @@ class Observer:
             self.calls.observe_change(resolve_target(args[1], follows_link=True), path)
         else:
             self.databases.add(path)
+            self.calls.has_calls = True  # even in a view, a tracker such as Optuna writes to its real database
 
     def _observe_open(self, target: Any, flags: int) -> None:
         if flags & os.O_ACCMODE == os.O_RDONLY:
@@ -119,6 +121,7 @@ class Observer:
     def _add(self, kind: str, path: str, *, is_renamed: bool = False) -> None:
         if (kind == "create" and os.path.lexists(path)) or not self._journal.is_tracked(path):
             return
+        self.on_change(path)
         self.calls.observe_change(path)
         if self._is_writer(kind):
             destroys = kind in ("write", "remove")

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from tests.unit.workers.script.test_script_training import Cells, Channel, enter, train, training, values
+from tests.unit.workers.script.test_script_training import Cells, Channel, end_step, enter, train, training, values
 from tests.unit.workers.script.test_scripts import among
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import kind_of
@@ -228,3 +228,17 @@ def test_a_stop_saves_nothing_until_the_resume_is_judged(tmp_path):
 
     assert stop_at_once(1) == 1
     assert stop_at_once(3) >= 5, "the witness is of step 5"
+
+
+@pytest.mark.parametrize(("folder", "steps"), [("old", 5), ("new", 1)])
+def test_a_call_that_creates_folders_stops_without_further_steps(tmp_path, folder, steps):
+    mine = start(tmp_path, 1, Cells(weight=0))
+    (tmp_path / "files/old").mkdir(parents=True)
+    mine._attempt.channel.plan = 2
+    mine._attempt.channel.report = RankReport(step_seconds=0.1)
+    enter(mine)
+    mine._files.observe_event("os.mkdir", (str(tmp_path / "files" / folder), 0o777, -1))
+    for step in range(1, steps):
+        end_step(mine, step)
+    with pytest.raises(Stopped):
+        end_step(mine, steps)

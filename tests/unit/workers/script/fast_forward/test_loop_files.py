@@ -111,6 +111,7 @@ for step in steps(14):
             print(sorted(os.listdir(folder)), file=file)
 """
 ENTRIES = """
+os.path.exists("input.txt") and os.chmod("input.txt", 0o700)
 for step in steps(14):
     os.mkdir("partial")
     with open("partial/result.txt", "x") as file:
@@ -124,6 +125,7 @@ for step in steps(14):
     if step == 5:
         os.rename("input.txt", "used.txt")
         os.remove(OUTSIDE / "input.txt")
+        assert os.access("used.txt", os.X_OK)
 """
 COMMANDS = """
 for step in steps(14):
@@ -188,9 +190,40 @@ def test_the_files_equal_those_of_an_undisturbed_run(tmp_path, name):
 
 def test_a_fast_forward_changes_no_real_file(tmp_path):
     source = "shutil.rmtree(OUTSIDE / 'out', ignore_errors=True)" + ROTATION
+    source += "    weights(step) == 'meaningless' and save('../sibling.ckpt', '')"
     _, once = run(tmp_path / "once", source, [11])
     _, twice = run(tmp_path / "twice", source, [11, 7])
     assert read_files(twice) == read_files(once)
+    assert not (twice / "storage/job/sibling.ckpt").exists(), "a path in the storage that no attempt has recorded"
+
+
+def test_a_rollback_keeps_the_rows_of_another_job(tmp_path):
+    source = """
+    for step in steps(9):
+        with open(OUTSIDE / "results.csv", "a") as file:
+            file.write(f"{step} ")
+        if step == 5 and not os.path.exists("../../other"):
+            entry = json.dumps([[str(OUTSIDE / "results.csv")], True, False, 0])
+            other = f"mkdir -p ../../other/resume; echo '{entry}' > ../../other/resume/changes-0"
+            os.spawnlp(os.P_WAIT, "sh", "sh", "-c", f"{other}; echo other >> {OUTSIDE}/results.csv")
+    """
+    _, killed = run(tmp_path, source, [7, END])
+    assert read_files(killed)["outside/results.csv"] == b"0 1 2 3 4 5 other\n6 4 5 6 7 8 "
+
+
+def test_a_database_prevents_a_spare_process_and_an_open_transaction_a_checkpoint(tmp_path):
+    source = """
+    import sqlite3
+    database = sqlite3.connect("metrics.db")
+    database.execute("pragma journal_mode=wal")
+    database.execute("create table metrics(step)")
+    for step in steps(9):
+        database.execute("insert into metrics values (?)", [step])
+        step < 6 and database.commit()
+    """
+    lines = (run(tmp_path, source, [])[0] / "storage/job/report-1").read_text().splitlines()
+    problems = "", "heard_resume_open_transaction:metrics.db"
+    assert list(map(json.loads, lines[:2])) == [{"problem": each, "has_outside_calls": True} for each in problems]
 
 
 def test_results_that_are_ahead_are_kept_until_the_script_has_passed_them(tmp_path):
