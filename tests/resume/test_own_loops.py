@@ -15,7 +15,7 @@ from workers.common.wire.reports import RESTART
 pytestmark = pytest.mark.mindspore
 
 LOOPS = ROOT / "tests/programs/scripts/loops"
-RANKS = {"two_ranks": 2, "folds": 2}
+RANKS = {"two_ranks": 2, "uneven_folds": 2}
 
 
 class LoopJob(Job):
@@ -133,7 +133,7 @@ def test_the_scripts_handlers_do_not_disturb_a_stop(servers, tmp_path):
 
 
 def test_the_final_checkpoint_has_the_last_trained_network(servers, tmp_path):
-    job = LoopJob(servers, tmp_path, "folds").run()
+    job = LoopJob(servers, tmp_path, "uneven_folds").run()
     final = find(job.storage, job.name, None)
     assert (final.number, final.step) == (job.report.result.checkpoint, 9)
     assert len(final.manifest["head"]["networks"][0]) == 8

@@ -18,6 +18,7 @@ from workers.compute.loading.user_modules import ROOT, apply_python_path, priori
 
 CHECKPOINTS = "MUSTER_CHECKPOINT_DIR"
 """Names a directory for the script's own checkpoints, which persists across attempts."""
+_SCRIPT_MODULE: dict[str, ModuleType] = {}
 
 
 def set_up_environment(folder: Path, *, has_path: bool) -> None:
@@ -47,6 +48,7 @@ def run(argv: Sequence[str], folder: Path) -> None:
     os.chdir(folder)
     set_checkpoint_folder(folder)
     main = ModuleType("__main__")
+    _SCRIPT_MODULE["__main__"] = main
     vars(main).update(__builtins__=builtins)
     if argv[0] == "-m":
         sys.modules["__main__"] = main
@@ -61,6 +63,11 @@ def run(argv: Sequence[str], folder: Path) -> None:
     sys.argv = [*argv]
     sys.path[0] = str(path.parent)
     exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
+
+
+def list_modules() -> dict[str, ModuleType]:
+    """Return the loaded modules, with the script as `__main__` even if a library such as IPython has replaced it."""
+    return sys.modules | _SCRIPT_MODULE
 
 
 def _run_module(name: str) -> None:

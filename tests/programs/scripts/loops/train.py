@@ -180,20 +180,24 @@ def graph_mode():
 
 
 def folds():
-    """Finished networks are in an unfinished list, and MindSpore keeps their optimizers. `x` is also a global."""
+    """Finished networks are in an unfinished list, and MindSpore keeps their optimizers. `x` is also a global.
+
+    The global `total` is restored although `__main__` is replaced, as by IPython's display functions.
+    """
+    sys.modules["__main__"] = type(sys)("__main__")
     dataset = ds.GeneratorDataset(Source(), ["x", "y"], shuffle=True).batch(8)
 
     def train_fold(fold):
-        global x
+        global x, total
         net, optimizer = build()
         step = make_step(net, optimizer)
         for epoch in range(2 * fold, 2 * fold + 2):
             for index, (x, y) in enumerate(dataset):
                 point(f"step-{epoch * 3 + index}")
-                step(x, y)
+                total = step(x, y) + (total if epoch else 0)
         return net
 
-    report(*[train_fold(fold) for fold in range(EPOCHS // 2)])
+    report(*[train_fold(fold) for fold in range(EPOCHS // 2)], total=float(total))
 
 
 class Counting(nn.Cell):
@@ -414,7 +418,7 @@ def guarded():
     run_simple(wrap=skip_errors, after_epoch=preempt)
 
 
-def folds():
+def uneven_folds():
     """Rank 1 trains one fold fewer. Each fold is a layer deeper, and has the same teacher."""
     from mindspore.communication import get_rank, init
 

@@ -176,7 +176,7 @@ def has_value(tensor: ms.Tensor) -> bool:
 
 def list_script_roots() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the script's modules and running functions."""
-    for name, module in sorted(sys.modules.copy().items()):
+    for name, module in sorted(running.list_modules().items()):
         is_new = type(module) is types.ModuleType and _EARLIER_MODULES.get(name) is not module
         if is_new and is_project_module(module):
             prefix = "" if name == "__main__" else f"{name}."
@@ -237,7 +237,7 @@ def _is_project_function(function: types.FunctionType) -> bool:
 
 @functools.cache
 def _is_project_class(kind: type) -> bool:
-    return is_project_module(sys.modules.get(kind.__module__))
+    return is_project_module(running.list_modules().get(kind.__module__))
 
 
 def _list_children(item: Any, *, follows_globals: bool) -> Children:
