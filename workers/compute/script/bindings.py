@@ -72,14 +72,17 @@ class Bindings:
         used = set(map(locate_values, (*others, *self._parameters.values())))
         return {name: memory for name, memory in found.items() if not _contains_any(memory, used)}
 
-    def list_replaced(self, identities: Collection[int]) -> list[tuple[Parameter, Tensor]]:
-        """Return the memory that the parameters with these ids have lost but a graph uses, in order of first use."""
-        bound = {(id(item), address): item for key in self._addresses for item, address in self._list_bound(key)}
-        return [
-            (item, self._memory[address])
-            for (identity, address), item in bound.items()
-            if identity in identities and address in self._memory and locate_tensor(item) != address
-        ]
+    def list_replaced(self) -> dict[int, list[tuple[Parameter, Tensor]]]:
+        """Return the memory that each graph uses although its parameter has lost it.
+
+        Graphs are numbered by their first run. Those that the garbage collector has deleted are left out.
+        """
+        graphs = enumerate(map(self._list_bound, self._addresses))
+        return {
+            number: [(item, self._memory[at]) for item, at in bound if at in self._memory and locate_tensor(item) != at]
+            for number, bound in graphs
+            if bound
+        }
 
     def list_memory(self) -> list[Tensor]:
         """Return the tensors that keep the graphs' memory."""

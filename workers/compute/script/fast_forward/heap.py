@@ -73,6 +73,8 @@ class Heap:
     owners: dict[str, int] = field(default_factory=dict)
     """The id of the object that holds each value and tensor."""
     skipped: set[str] = field(default_factory=set)
+    graphs: set[int] = field(default_factory=set)
+    """The numbers of the `@jit` graphs that still exist."""
 
     def add_value(self, path: str, item: Any, owner: int, *, is_compared: bool) -> None:
         """Add an array or an immutable object."""
@@ -206,7 +208,7 @@ class _LibraryFrame(dict[str, Any]):
 
 def _read_variables(frame: types.FrameType) -> dict[str, Any]:
     names = frame.f_locals
-    variables = dict(names)
+    variables = dict(sorted(names.items()))  # the order of the copy depends on earlier reads
     # Until Python 3.13, the frame keeps this copy, and with it tensors that the script has dropped.
     if type(names) is dict and sys.getrefcount(names) <= 3:  # noqa: PLR2004 - otherwise the script holds `locals()`
         for name in frame.f_code.co_varnames:

@@ -39,6 +39,7 @@ INLINE_BYTES = 1 << 10
 """A smaller tensor that is no parameter is stored within the state, because a script may keep every step's loss."""
 MAX_INCIDENTAL = 32
 """The number of values, such as handles and host names, that may differ between two starts of a script."""
+GRAPH_MEMORY = " in graph "
 WALK_SHARE = 0.01
 """The share of the time that the search for new networks may take."""
 FREE_WALKS = 100
@@ -116,8 +117,10 @@ class Recording:
         heap = walk([*list_script_roots(), ("arguments", self._calls.arguments)], set(skipped))
         paths = {id(item): path for path, item in reversed(heap.tensors.items())}
         # A `@jit` function keeps using the memory that `set_data` has taken from a parameter.
-        for number, (item, memory) in enumerate(self._compiler.bindings.list_replaced(paths.keys())):
-            heap.tensors[f"{paths[id(item)]} (replaced memory {number})"] = memory
+        for number, pairs in self._compiler.bindings.list_replaced().items():
+            heap.graphs.add(number)
+            named = ((item, memory) for item, memory in pairs if id(item) in paths)
+            heap.tensors |= {f"{paths[id(item)]}{GRAPH_MEMORY}{number}": memory for item, memory in named}
         return heap
 
     def digest_networks(self) -> str:
@@ -188,6 +191,7 @@ class Recording:
             "sites": {site: asdict(facts) for site, facts in calls.sites.items()},
             "values": self._select_values(heap),
             "skipped": heap.skipped,
+            "graphs": heap.graphs,
             "tensors": tensors,
             "created": list(created),
             "unreached": dict(Counter(map(_digest_tensor, self._list_unnamed(heap)))),
@@ -233,8 +237,10 @@ class Recording:
         tape.doubt = tape.doubt or saved["inexactness"]
         heap = self._walk(saved["skipped"])
         stored = {path: arrays[each] if type(each) is str else each for path, each in saved["tensors"].items()}
+        deleted = tuple(f"{GRAPH_MEMORY}{number}" for number in heap.graphs ^ saved["graphs"])  # in one run only
         for path in heap.tensors.keys() ^ stored.keys() | heap.generators.keys() ^ saved["generator_objects"].keys():
-            tape.distrust(compact("heard_resume_other_state", path))
+            if not path.endswith(deleted):
+                tape.distrust(compact("heard_resume_other_state", path))
         unchecked = self._batches.list_unchecked()
         for path, item in heap.tensors.items():
             if id(item) in unchecked and not _is_equal(item, stored.get(path)):  # it has prefetched the wrong values
