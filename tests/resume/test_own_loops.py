@@ -30,7 +30,7 @@ class LoopJob(Job):
     def texts(self):
         return " ".join(record.name for record in self.events)
 
-    def run_to_verdict(self):
+    def run_to_ruling(self):
         """Run an attempt that asks for a new generation, and return why."""
         with self.launch() as (ranks, _):
             eventually(lambda: ranks[0].report.failure or ranks[0].has_exited(), TIMEOUT_SECONDS)
@@ -66,7 +66,7 @@ def test_a_loop_resumes_after_a_kill_and_a_pause(servers, plain, tmp_path, shape
 
 def test_a_second_try_hides_the_earlier_outputs(servers, plain, tmp_path):
     job = LoopJob(servers, tmp_path, "side_effects").run("kill", "step-13")
-    job.run_to_verdict()
+    job.run_to_ruling()
     job.run("kill", "step-19").run()
     assert job.steps()[0] > 13
     assert job.files() == plain("side_effects")
@@ -75,7 +75,7 @@ def test_a_second_try_hides_the_earlier_outputs(servers, plain, tmp_path):
 @pytest.mark.parametrize(("shape", "cause", "tries"), [("late_effect", "late", 2), ("hidden_state", "step 14", 1)])
 def test_a_wrong_fast_forward_is_rerun(servers, plain, tmp_path, shape, cause, tries):
     job = LoopJob(servers, tmp_path, shape).run("kill", "step-15")
-    assert cause in [job.run_to_verdict() for _ in range(tries)][-1]
+    assert cause in [job.run_to_ruling() for _ in range(tries)][-1]
     assert job.run().steps()[0] == 0
     assert job.files() == plain(shape)
 
@@ -88,12 +88,12 @@ def test_state_outside_plain_variables_is_restored(servers, plain, tmp_path):
 
 def test_a_meaningless_zero_is_not_taken_for_a_constant(servers, tmp_path):
     job = LoopJob(servers, tmp_path, "running_sum").run("kill", "step-11")
-    assert "in no variable" in [job.run_to_verdict() for _ in range(2)][-1]
+    assert "in no variable" in [job.run_to_ruling() for _ in range(2)][-1]
 
 
 def test_a_script_that_resumes_itself_is_left_alone(servers, plain, tmp_path):
     job = LoopJob(servers, tmp_path, "own_resume").run("kill", "step-13")
-    assert "last.ckpt" in job.run_to_verdict()
+    assert "last.ckpt" in job.run_to_ruling()
     assert job.run().steps()[0] == 12
     assert job.files() == plain("own_resume")
 

@@ -41,8 +41,8 @@ class ResumeStatus(msgspec.Struct, frozen=True):
     is_sink: bool = False
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """What an attempt has found out about the job's checkpoints; see verdicts.py. An empty one only restarts."""
+class Ruling(msgspec.Struct, frozen=True):
+    """What an attempt has found out about the job's checkpoints; see rulings.py. An empty one only restarts."""
 
     problem: str = ""
     """Why the job is rerun from now on."""
@@ -53,8 +53,8 @@ class Verdict(msgspec.Struct, frozen=True):
     is_about_loop: bool = False
     """Whether it concerns only the own loop, and not a `Model.train` call or `script.resume` loop that follows."""
 
-    def merge(self, later: "Verdict") -> "Verdict":
-        """Combine this verdict with a later one. The first problem stays."""
+    def merge(self, later: "Ruling") -> "Ruling":
+        """Combine this ruling with a later one. The first problem stays."""
         first = self if self.problem else later
         return msgspec.structs.replace(first, hides_outputs=self.hides_outputs or later.hides_outputs)
 
@@ -75,10 +75,10 @@ class Attempt:
     """Returns whether the script's own handler has received a preemption notice."""
     upload_files: Callable[[], None] = lambda: None
     """Uploads the node's changes to the working directory, unless that is in a shared folder."""
-    verdict: Verdict = field(init=False)
-    """The combined verdicts of earlier generations, and those that this rank has stored since."""
-    hooks_verdict: Verdict = field(init=False)
-    """The earlier generations' verdicts without those about an own loop."""
+    ruling: Ruling = field(init=False)
+    """The combined rulings of earlier generations, and those that this rank has stored since."""
+    hooks_ruling: Ruling = field(init=False)
+    """The earlier generations' rulings without those about an own loop."""
     step: int = field(init=False)
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
@@ -109,27 +109,27 @@ class Attempt:
     """What the latest RERUN event has said about the script's own checkpoints."""
 
     def __post_init__(self) -> None:
-        verdicts = self.read_verdicts().values()
-        self.hooks_verdict = reduce(Verdict.merge, (each for each in verdicts if not each.is_about_loop), Verdict())
-        self.verdict = self.hooks_verdict if self.starts_from_hooks else reduce(Verdict.merge, verdicts, Verdict())
+        rulings = self.read_rulings().values()
+        self.hooks_ruling = reduce(Ruling.merge, (each for each in rulings if not each.is_about_loop), Ruling())
+        self.ruling = self.hooks_ruling if self.starts_from_hooks else reduce(Ruling.merge, rulings, Ruling())
         self.step = 0 if self.reruns else self.start.step
         self.entered = self.step
 
     @property
-    def verdicts_folder(self) -> str:
-        """The prefix of the job's verdicts, whose names are GENERATION-RANK."""
-        return f"{folder(self.work.job)}/resume/verdicts"
+    def rulings_folder(self) -> str:
+        """The prefix of the job's rulings, whose names are GENERATION-RANK."""
+        return f"{folder(self.work.job)}/resume/rulings"
 
-    def read_verdicts(self) -> dict[int, Verdict]:
-        """Return the verdict of each earlier generation that has one, oldest first."""
-        verdicts: dict[int, Verdict] = {}
-        for key in sorted(self.storage.list(self.verdicts_folder)):
+    def read_rulings(self) -> dict[int, Ruling]:
+        """Return the ruling of each earlier generation that has one, oldest first."""
+        rulings: dict[int, Ruling] = {}
+        for key in sorted(self.storage.list(self.rulings_folder)):
             with contextlib.suppress(ValueError, msgspec.DecodeError):  # the attempt will find a damaged one again
                 generation = int(key.rpartition("/")[2].partition("-")[0])
                 if generation < self.plan.generation:
-                    verdict = msgspec.json.decode(self.storage.read(key) or b"", type=Verdict)
-                    verdicts[generation] = verdicts.get(generation, Verdict()).merge(verdict)
-        return verdicts
+                    ruling = msgspec.json.decode(self.storage.read(key) or b"", type=Ruling)
+                    rulings[generation] = rulings.get(generation, Ruling()).merge(ruling)
+        return rulings
 
     @property
     def starts_from_hooks(self) -> bool:
@@ -162,7 +162,7 @@ class Attempt:
     @property
     def reruns(self) -> bool:
         """Whether it is known in advance that the starting checkpoint is not used."""
-        return self.work.resume == "script" or self.saved_resume.reruns or bool(self.verdict.problem)
+        return self.work.resume == "script" or self.saved_resume.reruns or bool(self.ruling.problem)
 
     def announce(self, text: str, *, reruns: bool, is_stopping: bool = False) -> None:
         """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
@@ -252,8 +252,8 @@ class Attempt:
             step=self.step,
             applied=self.step,
         )
-        if self.verdict.problem:
-            self.announce(compact("heard_resume_left_alone", self.verdict.problem), reruns=True)
+        if self.ruling.problem:
+            self.announce(compact("heard_resume_left_alone", self.ruling.problem), reruns=True)
 
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""

@@ -20,15 +20,15 @@ from workers.common.messages.compact import compact
 from workers.numerics.state import Array
 from workers.script.agreement import Gather, agree_on_reason, are_equal
 from workers.script.attempt import Attempt
+from workers.script.rulings import Ruling, restart_with
 from workers.script.snapshots import checkpoint_tensors, resume_folder
-from workers.script.verdicts import Verdict, restart_with
 from workers.script.witness import (
-    Judgement,
+    Comparison,
     Samples,
     Witness,
-    judge_witness,
+    compare_witnesses,
     measure_difference,
-    report_judgement,
+    report_comparison,
     sample_state,
     take_witness,
 )
@@ -77,7 +77,7 @@ class Inputs(msgspec.Struct):
         return "" if is_same else compact("heard_resume_other_loop_inputs")
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class Observation(msgspec.Struct, frozen=True):
     """One rank's record of the steps after a checkpoint."""
 
     checkpoint: str
@@ -94,7 +94,7 @@ class _Span:
     last_step: int
     before: Samples
     rngs: Mapping[str, str]
-    recorded: Evidence | None = None
+    recorded: Observation | None = None
     """Set if an earlier attempt has made these steps."""
     inputs: Inputs = field(default_factory=Inputs)
     has_stepped: bool = False
@@ -167,7 +167,7 @@ class Proof:
         """Give up the witness, because the steps up to it will not be made, and report a resume without a proof."""
         self._span = None
         if self._doubt and not self._attempt.has_announced_rerun:
-            report_judgement(self._attempt, Judgement(False, self._doubt))
+            report_comparison(self._attempt, Comparison(False, self._doubt))
         self._doubt = ""
 
     def conclude(self, step: int, arrays: Mapping[str, Array]) -> None:
@@ -181,19 +181,19 @@ class Proof:
             span.inputs.rngs = dict(randomness.digest_rngs().items() - span.rngs.items())
         # A lazy parameter that the checkpoint lacks gets random values.
         witness = take_witness(step, span.before, {name: arrays[name] for name in arrays if name in span.before})
-        found = Evidence(span.checkpoint, witness, span.inputs, randomness.find_randomness())
+        found = Observation(span.checkpoint, witness, span.inputs, randomness.find_randomness())
         if span.recorded is None:
             self._store_in_background(found)
         else:
             self._doubt = ""
-            report_judgement(self._attempt, Judgement(False, self._check(span.recorded, found)))
+            report_comparison(self._attempt, Comparison(False, self._check(span.recorded, found)))
 
-    def _check(self, recorded: Evidence, found: Evidence) -> str:
+    def _check(self, recorded: Observation, found: Observation) -> str:
         """Return why the resume has no exact proof, or "". Restart the job if the resume is refuted."""
         attempt = self._attempt
         randomness = recorded.randomness or found.randomness or recorded.inputs.explain(found.inputs)
         rounding = self._randomness.find_rounding()
-        own = judge_witness(recorded.witness, found.witness, randomness=randomness, rounding=rounding)
+        own = compare_witnesses(recorded.witness, found.witness, randomness=randomness, rounding=rounding)
         # One rank's inputs reach the parameters of all ranks.
         if excuse := self._agree("" if own.is_refuted or own.doubt == rounding else own.doubt):
             return excuse
@@ -208,14 +208,14 @@ class Proof:
         if not variation:
             if self._agree("first" if first is None else ""):
                 self._resume_again(found)
-            restart_with(attempt, Verdict(refutation))
+            restart_with(attempt, Ruling(refutation))
         return variation
 
-    def _resume_again(self, mismatch: Evidence) -> NoReturn:
+    def _resume_again(self, mismatch: Observation) -> NoReturn:
         attempt = self._attempt
         attempt.retry(lambda: attempt.storage.replace(self._name_key("mismatch"), [msgspec.msgpack.encode(mismatch)]))
         self._agree("")  # a barrier: the restart ends all ranks
-        restart_with(attempt, Verdict())
+        restart_with(attempt, Ruling())
 
     def _agree(self, reason: str) -> str:
         return agree_on_reason(reason, self._gather)
@@ -223,24 +223,24 @@ class Proof:
     def _name_key(self, name: str) -> str:
         return f"{resume_folder(self._attempt.work.job)}/witnesses/{name}-{self._attempt.rank}"
 
-    def _read(self, name: str) -> Evidence | None:
+    def _read(self, name: str) -> Observation | None:
         try:
-            return msgspec.msgpack.decode(self._attempt.storage.read(self._name_key(name)) or b"", type=Evidence)
+            return msgspec.msgpack.decode(self._attempt.storage.read(self._name_key(name)) or b"", type=Observation)
         except msgspec.DecodeError:
             return None
 
-    def _store_in_background(self, evidence: Evidence) -> None:
+    def _store_in_background(self, observation: Observation) -> None:
         """Training must not wait for the storage, and a checkpoint without a witness still resumes."""
         if self._writer is not None and self._writer.is_alive():
             return
         storage = self._attempt.storage
-        key = self._name_key(evidence.checkpoint)
+        key = self._name_key(observation.checkpoint)
         self._keys.append(key)
         obsolete = self._keys.popleft() if len(self._keys) > KEPT_WITNESSES else ""
 
         def write() -> None:
             with contextlib.suppress(OSError, StorageError):
-                storage.put(key, msgspec.msgpack.encode(evidence))
+                storage.put(key, msgspec.msgpack.encode(observation))
                 if obsolete:
                     storage.delete(obsolete)
 
@@ -253,7 +253,7 @@ class Proof:
             self._writer.join(WRITE_TIMEOUT_SECONDS)
 
 
-def _is_repeated(recorded: Evidence, first: Evidence, second: Evidence) -> bool:
+def _is_repeated(recorded: Observation, first: Observation, second: Observation) -> bool:
     """Return whether two resumes have the same result. A mismatch of an earlier checkpoint was not repeated."""
     limit = REPETITION_RATIO * measure_difference(recorded.witness, second.witness)
     return first.checkpoint == second.checkpoint and measure_difference(first.witness, second.witness) <= limit

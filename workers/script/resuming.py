@@ -43,7 +43,7 @@ class Resumer:
         """Whether the checkpoint is an own loop's, which no training call may restore."""
         trainings = () if self._is_fast_forward else attempt.start.head.get("trainings", ())
         self._earlier = msgspec.convert(trainings, tuple[Place, ...])
-        self._verdict = attempt.hooks_verdict.problem
+        self._ruling = attempt.hooks_ruling.problem
         """Why an earlier generation has decided to rerun the job. All ranks have the same value."""
         self._state: PythonState | None = None
         self._inputs = ""
@@ -81,13 +81,13 @@ class Resumer:
         self._state = None
         self.job_step = job_step
         self.is_exact = False
-        self.apply_verdict()
+        self.apply_ruling()
         if call.is_sink:
             self.problem = compact(Code.HEARD_RESUME_SINK)
             self.is_left_alone = True
         elif joined < self._ranks:
             self.problem = self.problem or compact("heard_resume_independent_ranks")
-        if self.wants_state or self._verdict:  # the inputs also show whether the script repeats its first attempt
+        if self.wants_state or self._ruling:  # the inputs also show whether the script repeats its first attempt
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
         if index == 0:
@@ -101,13 +101,13 @@ class Resumer:
         self._is_restoring = resumption is not None and resumption.place.is_over
         return resumption
 
-    def apply_verdict(self) -> None:
+    def apply_ruling(self) -> None:
         """Rerun the script if an earlier generation has decided so.
 
         Until it trains, `wants_state` stays true, so that it gets the seeds and file names of its first attempt.
         """
-        if self._verdict:
-            self.problem = self._verdict
+        if self._ruling:
+            self.problem = self._ruling
             self.is_left_alone = True
 
     def _compare_first_weights(self) -> bool:

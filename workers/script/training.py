@@ -168,7 +168,7 @@ class Training:
     def resume(self, *cells: Any) -> int:
         """Start a custom loop: restore the cells, and return the number of steps made so far."""
         self._take_over()
-        self._resumer.apply_verdict()
+        self._resumer.apply_ruling()
         self._cells.add(*cells, are_networks=True)
         self._attempt.has_hooks = True
         if not self._reports and self._resumer.resumes_custom_loop(len(self._places)):

@@ -61,7 +61,7 @@ class Witness(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class Comparison:
     """The result of comparing two witnesses."""
 
     is_refuted: bool
@@ -145,29 +145,29 @@ def measure_difference(first: Witness, second: Witness) -> float:
     return 0.0
 
 
-def judge_witness(recorded: Witness, found: Witness, *, randomness: str, rounding: str) -> Judgement:
+def compare_witnesses(recorded: Witness, found: Witness, *, randomness: str, rounding: str) -> Comparison:
     """Compare a resumed script's witness with the recorded one.
 
     `randomness`: why the steps are not reproducible at all, so that nothing is refuted. `rounding`: why they may differ
     in rounding, so that only a clearly different change refutes the resume. Both are compact reasons, or "".
     """
     if (recorded.step, recorded.digest) == (found.step, found.digest):
-        return Judgement(False, "")
+        return Comparison(False, "")
     if randomness:
-        return Judgement(False, randomness)
+        return Comparison(False, randomness)
     if (
         recorded.platform != found.platform
     ):  # within a few steps, a deep network can amplify the rounding of all kernels
-        return Judgement(False, compact("heard_resume_other_platform"))
+        return Comparison(False, compact("heard_resume_other_platform"))
     tolerance = TOLERANCE if rounding == compact(Code.HEARD_RESUME_ROUNDING) else NONDETERMINISTIC_TOLERANCE
     if rounding and measure_difference(recorded, found) <= tolerance:
-        return Judgement(False, rounding)
-    return Judgement(True, compact("heard_resume_refuted", recorded.step))
+        return Comparison(False, rounding)
+    return Comparison(True, compact("heard_resume_refuted", recorded.step))
 
 
-def report_judgement(attempt: Attempt, judgement: Judgement) -> None:
-    """Add the event of a resume that continues. Only rank 0 does, so the ranks must have agreed on the judgement."""
+def report_comparison(attempt: Attempt, comparison: Comparison) -> None:
+    """Add the event of a resume that continues. Only rank 0 does, so the ranks must have agreed on the comparison."""
     if attempt.rank == 0:
-        doubt = judgement.doubt
+        doubt = comparison.doubt
         text = compact(Code.HEARD_RESUME_UNPROVED, doubt) if doubt else compact(Code.HEARD_RESUME_PROVED, attempt.step)
         attempt.record_text("resume", expand(text))

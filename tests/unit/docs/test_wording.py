@@ -47,7 +47,7 @@ RETIRED_IDENTIFIERS = {
     # A pattern over the lowercase words of an identifier: its replacement, and the paths that may use it.
     r"seats?": ("mesh_position", None),
     r"roster": ("schema", None),
-    r"journal": ("step_monitor", "workers/(snapshot/|overlay/|compute/elastic/outside)"),
+    r"journal": ("step_monitor", "workers/(snapshot/|overlay/|compute/elastic/outside|script/fast_forward/)"),
     r"ballots?|accuse|^blame$": ("RecomputeResult, make_corruption_error, FaultAttribution", None),
     r"^evidence$": ("recording", "api/|service/|workers/host/|workers/conformance/reference/invariants"),
     r"^judge": ("check, compare", None),

@@ -20,7 +20,7 @@ from workers.script.agreement import Gather, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.fast_forward.files import FileState
 from workers.script.snapshots import checkpoint_tensors
-from workers.script.witness import Judgement, Samples, Witness, judge_witness, take_witness
+from workers.script.witness import Comparison, Samples, Witness, compare_witnesses, take_witness
 
 KEY = "resume/fast-forward"
 """The name of a rank's state among its tensors."""
@@ -55,10 +55,10 @@ def read_start(attempt: Attempt) -> tuple[LoopState, dict[str, Array]]:
     return decode_state(tensors[KEY]), tensors
 
 
-def judge_resume(recording: Recording, saved: LoopState, step: int, before: Samples) -> Judgement:
+def check_resume(recording: Recording, saved: LoopState, step: int, before: Samples) -> Comparison:
     """Compare a resumed script with its checkpoint's witness. `before`: the samples of the restored state."""
     found = take_witness(step, before, recording.read_trained())
-    return judge_witness(saved.witness, found, randomness=recording.randomness, rounding=find_rounding())
+    return compare_witnesses(saved.witness, found, randomness=recording.randomness, rounding=find_rounding())
 
 
 class LoopSaver:

@@ -27,19 +27,19 @@ from workers.numerics.state import Array, sha256_of
 from workers.rank.checkpoints.saving import SaveRequest
 from workers.script.agreement import Agreement, RankRequest, agree_on_reason, are_equal
 from workers.script.attempt import Attempt
-from workers.script.fast_forward.checkpoints import LoopSaver, LoopState, judge_resume, read_start
+from workers.script.fast_forward.checkpoints import LoopSaver, LoopState, check_resume, read_start
 from workers.script.fast_forward.files import FileState, LoopFiles
 from workers.script.fast_forward.log import Event, LogWriter, read_log
 from workers.script.fast_forward.peers import Peers, PeersLost
 from workers.script.fast_forward.spare import Spare
 from workers.script.output_capture import OutputParser
+from workers.script.rulings import Ruling, restart_with, store_ruling
 from workers.script.snapshots import resume_folder
-from workers.script.verdicts import Verdict, restart_with, store_verdict
 from workers.script.witness import (
-    Judgement,
+    Comparison,
     Samples,
     count_witness_steps,
-    report_judgement,
+    report_comparison,
     sample_state,
     take_witness,
 )
@@ -95,10 +95,10 @@ class OwnLoop:
         played = read_log(tracker.store, sizes) if self._saved else None
         self._recording = Recording(self, compiler, self._saved.script if self._saved else None, played)
         self._samples: Samples | None = None
-        """Those of the restored state, until its witness has been judged."""
+        """Those of the restored state, until its witness has been checked."""
         self._pending: _Pending | None = None
         # The checkpoint of a repeated warm-up would supersede that of the training call which follows it.
-        self._is_saving = not (attempt.verdict.problem or (attempt.starts_from_hooks and attempt.saved_resume.job))
+        self._is_saving = not (attempt.ruling.problem or (attempt.starts_from_hooks and attempt.saved_resume.job))
         self._is_patient = False
         self._is_stopping = False
         self._is_busy = False
@@ -145,7 +145,7 @@ class OwnLoop:
             return None, {}
         if attempt.start.head["ranks"] == len(attempt.plan.members) and attempt.saved_resume.job:
             if len(attempt.storage.list(self._tries_folder)) >= MAX_UNFINISHED_TRIES:
-                restart_with(attempt, Verdict(compact("heard_resume_unfinished_tries", MAX_UNFINISHED_TRIES)))
+                restart_with(attempt, Ruling(compact("heard_resume_unfinished_tries", MAX_UNFINISHED_TRIES)))
             return read_start(attempt)
         attempt.step = attempt.entered = 0
         attempt.announce(compact(Code.HEARD_RESUME_RERUNNING, compact("heard_resume_rescaled")), reruns=True)
@@ -164,7 +164,7 @@ class OwnLoop:
         if self._saved is not None:
             attempt.has_hooks = True
             attempt.retry(lambda: attempt.storage.put(f"{self._tries_folder}/{attempt.plan.generation}", b""))
-            hides_outputs = attempt.verdict.hides_outputs or self.is_forced
+            hides_outputs = attempt.ruling.hides_outputs or self.is_forced
             self._files.enter_view(self._saved.files, hides_outputs=hides_outputs, refuse=self.refuse)
             self._output.mute()
         self._recording.install()
@@ -188,7 +188,7 @@ class OwnLoop:
         self._pending = None
         self._attempt.counts_steps = False
         self._attempt.expects_steps = False
-        self._attempt.verdict = self._attempt.hooks_verdict
+        self._attempt.ruling = self._attempt.hooks_ruling
         self._saver.wait()
 
     def check_arrival(self, error: str) -> None:
@@ -204,11 +204,11 @@ class OwnLoop:
         self.forget_try()
         if attempt.handles_notice():  # the script's SIGTERM handler has made the difference
             self._stop()
-        is_hidden = attempt.verdict.hides_outputs or self.is_forced
+        is_hidden = attempt.ruling.hides_outputs or self.is_forced
         if not is_hidden and (path := self._files.own_resume):
-            restart_with(attempt, Verdict(compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, path), is_left_alone=True))
+            restart_with(attempt, Ruling(compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, path), is_left_alone=True))
         # The script may have taken another path because it has found an earlier attempt's files.
-        restart_with(attempt, Verdict(reason) if is_hidden else Verdict(hides_outputs=True))
+        restart_with(attempt, Ruling(reason) if is_hidden else Ruling(hides_outputs=True))
 
     def _stop(self) -> NoReturn:
         """Exit without an exception, which a `finally` block would take for the end of training, or `except:` skip."""
@@ -234,21 +234,19 @@ class OwnLoop:
         """See Owner."""
         attempt = self._attempt
         if self._recording.tape.is_playing:
-            if self._files.own_resume and not (attempt.verdict.hides_outputs or self.is_forced):
+            if self._files.own_resume and not (attempt.ruling.hides_outputs or self.is_forced):
                 self.refuse("")
             self._files.begin_training()
             return
-        if self._files.own_resume and not (
-            self.is_forced or attempt.verdict.is_left_alone or attempt.starts_from_hooks
-        ):
+        if self._files.own_resume and not (self.is_forced or attempt.ruling.is_left_alone or attempt.starts_from_hooks):
             problem = compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, self._files.own_resume)
-            store_verdict(attempt, Verdict(problem, is_left_alone=True))
+            store_ruling(attempt, Ruling(problem, is_left_alone=True))
             self._recording.tape.problem = problem
         self._files.begin_training()
         if joined() < len(attempt.plan.members):
             self._give_up(compact("heard_resume_independent_ranks"))
         self._first_step = self._find_own_checkpoint()
-        if self._first_step or not attempt.verdict.is_left_alone:  # otherwise only its output shows where it is
+        if self._first_step or not attempt.ruling.is_left_alone:  # otherwise only its output shows where it is
             self._count_from(self._first_step)
         self._saved_at = time.monotonic()
 
@@ -261,7 +259,7 @@ class OwnLoop:
         first = self._tracker.first_values.recall("own loop's weights", "" if keeper.loaded else weights)
         if first == weights:  # it has only evaluated that checkpoint
             keeper.loaded = None
-        return keeper.loaded.step if keeper.loaded is not None and self._attempt.verdict.is_left_alone else 0
+        return keeper.loaded.step if keeper.loaded is not None and self._attempt.ruling.is_left_alone else 0
 
     def _count_from(self, step: int) -> None:
         self._attempt.has_hooks = True
@@ -361,10 +359,10 @@ class OwnLoop:
         self._is_save_owed = True
 
     def _take_part(self, step: int, now: float) -> None:
-        """Judge a witness, complete a checkpoint and begin the next one, at the same steps as the other ranks."""
+        """Check a witness, complete a checkpoint and begin the next one, at the same steps as the other ranks."""
         attempt = self._attempt
         if self._samples is not None and self._saved is not None and step >= self._saved.witness.step:
-            self._judge(step, self._saved, self._samples)
+            self._check_witness(step, self._saved, self._samples)
         if self._pending is not None and step >= self._pending.witness_step:
             self._complete(step, self._pending)
         cadence = attempt.work.checkpoint
@@ -462,23 +460,23 @@ class OwnLoop:
             why = Reason.of("resume_own_loop_ignores_source")
             attempt.record_text("note", Reason.of("resume_source_ignored", step=attempt.start.step, why=why))
 
-    def _judge(self, step: int, saved: LoopState, samples: Samples) -> None:
+    def _check_witness(self, step: int, saved: LoopState, samples: Samples) -> None:
         self._samples = None
-        judgement = judge_resume(self._recording, saved, step, samples)
-        if judgement.is_refuted and not self.is_forced:
-            restart_with(self._attempt, Verdict(judgement.doubt))
-        report_judgement(self._attempt, Judgement(False, agree_on_reason(judgement.doubt, self._gather)))
+        comparison = check_resume(self._recording, saved, step, samples)
+        if comparison.is_refuted and not self.is_forced:
+            restart_with(self._attempt, Ruling(comparison.doubt))
+        report_comparison(self._attempt, Comparison(False, agree_on_reason(comparison.doubt, self._gather)))
 
     def _give_up(self, problem: str) -> None:
-        """Save no further checkpoint. The earlier ones remain usable, unless a verdict says otherwise."""
+        """Save no further checkpoint. The earlier ones remain usable, unless a ruling says otherwise."""
         attempt = self._attempt
         self._is_saving = False
         self._pending = None
         self._spare.cancel()
         if not self._has_checkpoint:
             self._files.end_recording()
-        if attempt.verdict.problem and problem:
-            attempt.announce(compact("heard_resume_left_alone", attempt.verdict.problem), reruns=True)
+        if attempt.ruling.problem and problem:
+            attempt.announce(compact("heard_resume_left_alone", attempt.ruling.problem), reruns=True)
         elif problem and self._has_checkpoint:
             attempt.announce(compact(Code.HEARD_RESUME_LAST_CHECKPOINT, problem), reruns=True)
         elif problem:
@@ -493,7 +491,7 @@ class OwnLoop:
         if recording.tape.thread is None:
             return
         if self._samples is not None and not (recording.randomness or self.is_forced):
-            restart_with(self._attempt, Verdict(compact("heard_resume_ended_early")))
+            restart_with(self._attempt, Ruling(compact("heard_resume_ended_early")))
         recording.end()
         self._spare.cancel()
         self._pending = None

@@ -24,9 +24,9 @@ from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact, expand
 from workers.common.wire.forks import FIXED
 from workers.numerics.state import Array
-from workers.script.attempt import Attempt, Verdict
+from workers.script.attempt import Attempt, Ruling
 from workers.script.fast_forward.checkpoints import LoopState
-from workers.script.verdicts import store_verdict
+from workers.script.rulings import store_ruling
 from workers.snapshot.files import FileTracker
 
 DELAY_SECONDS = 10.0
@@ -49,7 +49,7 @@ class Spare:
         self._environment: dict[str, str] = {}
         self._cancelled = threading.Event()
         self._process: subprocess.Popen[bytes] | None = None
-        self._verdict: Verdict | None = None
+        self._ruling: Ruling | None = None
         self._problem = ""
 
     def remember_environment(self) -> None:
@@ -72,12 +72,12 @@ class Spare:
 
     def poll(self) -> str:
         """Apply the trial's result once there is one. Return why the job would be rerun, or ""."""
-        if self._verdict is not None:
-            verdict, self._verdict = self._verdict, None
-            if verdict != Verdict():
-                store_verdict(self._attempt, verdict)
-            self._problem = verdict.problem
-            if not verdict.problem:
+        if self._ruling is not None:
+            ruling, self._ruling = self._ruling, None
+            if ruling != Ruling():
+                store_ruling(self._attempt, ruling)
+            self._problem = ruling.problem
+            if not ruling.problem:
                 self._attempt.record_text("resume", expand(compact(Code.HEARD_RESUME_TRIED)))
         return self._problem
 
@@ -95,15 +95,15 @@ class Spare:
                 request = attempt.work.job, attempt.work.script, is_forced, str(tracker.workdir), str(tracker.store)
                 with (folder / REQUEST).open("wb") as file:
                     pickle.dump((*request, self._shared, state.encode(), dict(arrays)), file, protocol=5)
-                verdict = None if is_forced or attempt.verdict.hides_outputs else self._run(folder, hides_outputs=False)
-                if verdict is None or (verdict.problem and not verdict.is_left_alone):
-                    verdict = self._run(folder, hides_outputs=True)
-                self._verdict = verdict
+                ruling = None if is_forced or attempt.ruling.hides_outputs else self._run(folder, hides_outputs=False)
+                if ruling is None or (ruling.problem and not ruling.is_left_alone):
+                    ruling = self._run(folder, hides_outputs=True)
+                self._ruling = ruling
             finally:
                 self.cancel()
                 shutil.rmtree(folder, ignore_errors=True)
 
-    def _run(self, folder: Path, *, hides_outputs: bool) -> Verdict | None:
+    def _run(self, folder: Path, *, hides_outputs: bool) -> Ruling | None:
         if self._cancelled.is_set():
             return None
         (folder / RESULT).unlink(missing_ok=True)
@@ -111,7 +111,7 @@ class Spare:
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
         self._process = subprocess.Popen(command, env=self._environment, cwd=folder, **streams)  # type: ignore[call-overload]
         self._process.wait(TIMEOUT_SECONDS)
-        return msgspec.json.decode((folder / RESULT).read_bytes(), type=Verdict) if (folder / RESULT).exists() else None
+        return msgspec.json.decode((folder / RESULT).read_bytes(), type=Ruling) if (folder / RESULT).exists() else None
 
 
 def _kill_tree(pid: int) -> None:

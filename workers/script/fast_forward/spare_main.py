@@ -1,4 +1,4 @@
-"""The spare process of spare.py: `python -m ... FOLDER HIDES_OUTPUTS`. It writes a verdict if it can tell."""
+"""The spare process of spare.py: `python -m ... FOLDER HIDES_OUTPUTS`. It writes a ruling if it can tell."""
 
 import os
 import pickle
@@ -16,8 +16,8 @@ from workers.compute.script.bindings import Bindings
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.device import bind_device
 from workers.compute.script.fast_forward.recording import Recording
-from workers.script.attempt import Verdict
-from workers.script.fast_forward.checkpoints import decode_state, judge_resume
+from workers.script.attempt import Ruling
+from workers.script.fast_forward.checkpoints import check_resume, decode_state
 from workers.script.fast_forward.files import LoopFiles
 from workers.script.fast_forward.log import Event, read_log
 from workers.script.fast_forward.spare import REQUEST, RESULT
@@ -64,10 +64,10 @@ class Trial:
             pass
         self._exit(None)
 
-    def _exit(self, verdict: Verdict | None) -> NoReturn:
-        if verdict is not None:
+    def _exit(self, ruling: Ruling | None) -> NoReturn:
+        if ruling is not None:
             with self._tracker.suspended():
-                (self._folder / RESULT).write_bytes(msgspec.json.encode(verdict))
+                (self._folder / RESULT).write_bytes(msgspec.json.encode(ruling))
         for child in psutil.Process().children(recursive=True):
             child.kill()
         os._exit(0)  # the script's handlers must not run
@@ -75,8 +75,8 @@ class Trial:
     def refuse(self, reason: str) -> NoReturn:
         """See Owner."""
         if not self._hides_outputs and (path := self._files.own_resume):
-            self._exit(Verdict(compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, path), is_left_alone=True))
-        self._exit(Verdict(reason))
+            self._exit(Ruling(compact(Code.HEARD_RESUME_READS_OWN_OUTPUT, path), is_left_alone=True))
+        self._exit(Ruling(reason))
 
     def begin_training(self) -> None:
         """See Owner."""
@@ -94,10 +94,10 @@ class Trial:
     def end_step(self, step: int) -> None:
         """See Owner."""
         if step >= self._saved.witness.step:
-            judgement = judge_resume(self._recording, self._saved, step, self._samples)
-            if judgement.is_refuted and not self.is_forced:
-                self.refuse(judgement.doubt)
-            self._exit(Verdict(hides_outputs=self._hides_outputs))
+            comparison = check_resume(self._recording, self._saved, step, self._samples)
+            if comparison.is_refuted and not self.is_forced:
+                self.refuse(comparison.doubt)
+            self._exit(Ruling(hides_outputs=self._hides_outputs))
 
     def write(self, events: list[Event]) -> None:
         """Drop the events after the checkpoint."""

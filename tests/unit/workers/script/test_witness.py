@@ -1,4 +1,4 @@
-"""The comparison of witnesses, and the verdicts that later attempts follow."""
+"""The comparison of witnesses, and the rulings that later attempts follow."""
 
 import contextlib
 import os
@@ -14,9 +14,9 @@ from workers.common.messages.reason import kind_of
 from workers.common.storage.checkpoints.loading import load_newest
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.reports import RankReport
+from workers.script.rulings import Ruling, restart_with, store_ruling
 from workers.script.training import Stopped
-from workers.script.verdicts import Verdict, restart_with, store_verdict
-from workers.script.witness import Judgement, count_witness_steps, judge_witness, sample_state, take_witness
+from workers.script.witness import Comparison, compare_witnesses, count_witness_steps, sample_state, take_witness
 
 CPU = compact("heard_resume_rounding")
 DEVICE = compact("heard_resume_device_rounding")
@@ -54,20 +54,20 @@ def witness(**factors):
 )
 def test_only_a_difference_without_an_explanation_refutes(factors, randomness, rounding, doubt):
     recorded = msgspec.msgpack.decode(msgspec.msgpack.encode(witness()), type=type(witness()))
-    found = judge_witness(recorded, witness(**factors), randomness=randomness, rounding=rounding)
-    assert found == Judgement(doubt == REFUTED, doubt)
+    found = compare_witnesses(recorded, witness(**factors), randomness=randomness, rounding=rounding)
+    assert found == Comparison(doubt == REFUTED, doubt)
 
 
 def test_the_last_bit_of_a_converged_weight_refutes_nothing():
     weight = np.ones(9, np.float32)
     moved, still = (take_witness(4, sample_state({"w": weight}), {"w": each}) for each in (weight + 1e-7, weight))
-    assert judge_witness(moved, still, randomness="", rounding=CPU) == Judgement(False, CPU)
+    assert compare_witnesses(moved, still, randomness="", rounding=CPU) == Comparison(False, CPU)
 
 
 def test_another_platform_refutes_nothing():
     recorded = msgspec.structs.replace(witness(), platform="other")
-    found = judge_witness(recorded, witness(weight=2), randomness="", rounding=CPU)
-    assert found == Judgement(False, compact("heard_resume_other_platform"))
+    found = compare_witnesses(recorded, witness(weight=2), randomness="", rounding=CPU)
+    assert found == Comparison(False, compact("heard_resume_other_platform"))
 
 
 def test_slow_steps_get_an_earlier_witness():
@@ -79,23 +79,23 @@ def start(folder, generation, cells=None, **options):
     return training(folder, 0, 1, lambda own: own[None], cells or Cells(), channel, generation=generation, **options)
 
 
-def test_a_verdict_with_a_problem_makes_every_later_attempt_a_rerun(tmp_path):
+def test_a_ruling_with_a_problem_makes_every_later_attempt_a_rerun(tmp_path):
     train(tmp_path, 1, 2, [Cells(weight=5)])
-    store_verdict(start(tmp_path, 2)._attempt, Verdict(hides_outputs=True))
-    assert (start(tmp_path, 3)._attempt.step, start(tmp_path, 2)._attempt.verdict) == (2, Verdict())
-    store_verdict(start(tmp_path, 3)._attempt, Verdict(REFUTED))
+    store_ruling(start(tmp_path, 2)._attempt, Ruling(hides_outputs=True))
+    assert (start(tmp_path, 3)._attempt.step, start(tmp_path, 2)._attempt.ruling) == (2, Ruling())
+    store_ruling(start(tmp_path, 3)._attempt, Ruling(REFUTED))
     cells = Cells(weight=0)
     later = start(tmp_path, 5, cells)
-    assert (later._attempt.verdict, later._attempt.step) == (Verdict(REFUTED, hides_outputs=True), 0)
+    assert (later._attempt.ruling, later._attempt.step) == (Ruling(REFUTED, hides_outputs=True), 0)
     assert later.wants_state, "the script gets the seeds of its first attempt"
     assert (enter(later), values([cells], "weight"), later.repeats_first_attempt) == (None, [0], True)
     assert later._attempt.has_announced_rerun
 
 
-def test_a_verdict_about_an_own_loop_does_not_apply_to_a_later_training_call(tmp_path):
+def test_a_ruling_about_an_own_loop_does_not_apply_to_a_later_training_call(tmp_path):
     attempt = start(tmp_path, 0)._attempt
     attempt.expects_steps = True
-    store_verdict(attempt, Verdict(REFUTED))
+    store_ruling(attempt, Ruling(REFUTED))
     assert start(tmp_path, 1)._attempt.reruns
     train(tmp_path, 1, 2, [Cells(weight=5)])
     later = start(tmp_path, 2)
@@ -111,7 +111,7 @@ def test_requested_restarts_end_in_a_rerun_and_then_in_a_failure(tmp_path, monke
     for generation in range(1, 6):
         attempt = start(tmp_path, generation)._attempt
         with pytest.raises(SystemExit):
-            restart_with(attempt, Verdict(hides_outputs=True))
+            restart_with(attempt, Ruling(hides_outputs=True))
         failure = attempt.channel.reported["failure"]
         requests.append((failure.kind, kind_of(failure.summary)))
     rerun = "heard_resume_rerunning"
@@ -123,7 +123,7 @@ class Restart(BaseException):
 
 
 def run_ranks(folder, generation, updates, losses=(1, 1), last=3, **options):
-    """Run a custom loop, in which each rank adds its update in every step. Return rank 0's verdict or last event."""
+    """Run a custom loop, in which each rank adds its update in every step. Return rank 0's ruling or last event."""
 
     def act(rank, gather):
         cells = Cells(weight=0)
@@ -146,8 +146,8 @@ def run_ranks(folder, generation, updates, losses=(1, 1), last=3, **options):
 
 @pytest.fixture(autouse=True)
 def restarts_raise(monkeypatch):
-    def restart(attempt, verdict):
-        raise Restart(verdict)
+    def restart(attempt, ruling):
+        raise Restart(ruling)
 
     monkeypatch.setattr("workers.script.proof.restart_with", restart)
 
@@ -161,12 +161,12 @@ def saved(tmp_path):
 
 def test_a_mismatch_on_one_rank_causes_a_rerun_once_a_second_resume_repeats_it(saved):
     assert "at step 3" in run_ranks(saved, 2, (1, 1))
-    assert run_ranks(saved, 3, (1, 2)) == Verdict()
-    assert run_ranks(saved, 4, (1, 2)) == Verdict(compact("heard_resume_refuted", 3))
+    assert run_ranks(saved, 3, (1, 2)) == Ruling()
+    assert run_ranks(saved, 4, (1, 2)) == Ruling(compact("heard_resume_refuted", 3))
 
 
 def test_a_script_that_is_not_reproducible_is_restarted_only_once(saved):
-    assert run_ranks(saved, 2, (2, 2)) == Verdict()
+    assert run_ranks(saved, 2, (2, 2)) == Ruling()
     assert "not reproducible" in run_ranks(saved, 3, (3, 3), last=5)
     assert "not reproducible" in run_ranks(saved, 4, (2, 2), last=5)
 

@@ -237,14 +237,7 @@ class Recording:
         tape.doubt = tape.doubt or saved["inexactness"]
         heap = self._walk(saved["skipped"])
         stored = {path: arrays[each] if type(each) is str else each for path, each in saved["tensors"].items()}
-        deleted = tuple(f"{GRAPH_MEMORY}{number}" for number in heap.graphs ^ saved["graphs"])  # in one run only
-        for path in heap.tensors.keys() ^ stored.keys() | heap.generators.keys() ^ saved["generator_objects"].keys():
-            if not path.endswith(deleted):
-                tape.distrust(compact("heard_resume_other_state", path))
-        unchecked = self._batches.list_unchecked()
-        for path, item in heap.tensors.items():
-            if id(item) in unchecked and not _is_equal(item, stored.get(path)):  # it has prefetched the wrong values
-                tape.distrust(compact("heard_resume_other_state", path))
+        self._check_paths(heap, saved, stored)
         for position, item in self._list_unnamed_losses(heap).items():
             if position in saved["losses"]:
                 restore_tensor(item, saved["losses"][position])
@@ -264,6 +257,18 @@ class Recording:
         calls.sites = {site: Site(**facts) for site, facts in saved["sites"].items()}
         calls.step = saved["step"]
         tape.is_playing = False
+
+    def _check_paths(self, heap: Heap, saved: Mapping[str, Any], stored: Mapping[str, Array | None]) -> None:
+        """Check that the script has the checkpoint's tensors, and that none has been used too early."""
+        tape = self.tape
+        deleted = tuple(f"{GRAPH_MEMORY}{number}" for number in heap.graphs ^ saved["graphs"])  # in one run only
+        for path in heap.tensors.keys() ^ stored.keys() | heap.generators.keys() ^ saved["generator_objects"].keys():
+            if not path.endswith(deleted):
+                tape.distrust(compact("heard_resume_other_state", path))
+        unchecked = self._batches.list_unchecked()
+        for path, item in heap.tensors.items():
+            if id(item) in unchecked and not _is_equal(item, stored.get(path)):  # it has prefetched the wrong values
+                tape.distrust(compact("heard_resume_other_state", path))
 
     def _check_python(self, saved: Mapping[str, Any]) -> None:
         """This follows the restore, because an array may share a tensor's memory."""
