@@ -1,6 +1,7 @@
 """In-process execution of a script or module as `__main__`, with its working directory and import path."""
 
 import builtins
+import linecache
 import os
 import random
 import runpy
@@ -47,6 +48,7 @@ def run(argv: Sequence[str], folder: Path) -> None:
     """Run `FILE ARGUMENT...` or `-m MODULE ARGUMENT...` with `folder` as the working directory."""
     os.chdir(folder)
     set_checkpoint_folder(folder)
+    _provide_runpy_source()
     main = ModuleType("__main__")
     _SCRIPT_MODULE["__main__"] = main
     vars(main).update(__builtins__=builtins)
@@ -68,6 +70,12 @@ def run(argv: Sequence[str], folder: Path) -> None:
 def list_modules() -> dict[str, ModuleType]:
     """Return the loaded modules, with the script as `__main__` even if a library such as IPython has replaced it."""
     return sys.modules | _SCRIPT_MODULE
+
+
+def _provide_runpy_source() -> None:
+    """`ms.jit(capture_mode="trace")` needs the source line of every frame. Since Python 3.11, runpy is frozen."""
+    name = runpy.run_path.__code__.co_filename
+    linecache.cache.setdefault(name, (0, None, linecache.getlines(runpy.__file__), name))
 
 
 def _run_module(name: str) -> None:

@@ -424,7 +424,7 @@ def new_gradient_function():
 
 
 def pynative_traced():
-    """The function is only referenced: the tracer fails under runpy, whose frames have no source."""
+    """The function is only referenced: in the plain run, the tracer fails on the frames of runpy."""
     double = ms.jit(lambda x: x * 2, capture_mode="trace")
     simple(callbacks=[on(step_end=lambda _: double)])
 
