@@ -86,6 +86,18 @@ def test_state_outside_plain_variables_is_restored(servers, plain, tmp_path):
     assert job.files() == plain("trainer")
 
 
+def test_a_mixed_precision_loop_resumes(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "mixed_precision").run("kill", "step-11").run()
+    assert job.steps()[0] == 9
+    assert "bitwise" in job.texts()
+
+
+def test_the_hooks_leave_capture_modes_and_patches_working(servers, tmp_path):
+    job = LoopJob(servers, tmp_path, "captured").run()
+    assert "capture mode `trace`" in job.texts()
+    assert "[ERROR] PI" not in job.log.read_text(), "the bytecode compiler has failed, and the function ran eagerly"
+
+
 def test_a_meaningless_zero_is_not_taken_for_a_constant(servers, tmp_path):
     job = LoopJob(servers, tmp_path, "running_sum").run("kill", "step-11")
     assert "in no variable" in [job.run_to_ruling() for _ in range(2)][-1]

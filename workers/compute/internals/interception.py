@@ -10,7 +10,7 @@ from mindspore import Parameter, Tensor, grad, nn, set_seed
 from mindspore.dataset.engine.iterators import Iterator
 from mindspore.ops.composite import base
 
-from workers.compute.internals.graph_cache import get_jit_executor
+from workers.compute.internals.graph_cache import TRACING_MODULES, get_jit_executor
 
 Hook = Callable[..., Any]
 """Takes the original function, followed by its arguments."""
@@ -19,7 +19,8 @@ TEXT_READS = "__str__", "__repr__"
 ARRAY_READS = "asnumpy", "numpy"
 """On a CPU, the result shares the tensor's memory. `__array__` calls the first."""
 ABANDONED_REFERENCES = 4
-"""From the original, the clone's own `param_info`, a loop variable and the argument of `getrefcount`."""
+"""From a list, the tensor's own attributes, a loop variable and the argument of `getrefcount`."""
+MUTABLE_ORIGIN = "__ms_origin_object__"
 
 
 def intercept(undo: ExitStack, owner: Any, name: str, hook: Hook) -> None:
@@ -30,8 +31,25 @@ def intercept(undo: ExitStack, owner: Any, name: str, hook: Hook) -> None:
     def intercepted(*args: Any, **kwargs: Any) -> Any:
         return hook(original, *args, **kwargs)
 
-    undo.callback(*((setattr, owner, name, original) if name in vars(owner) else (delattr, owner, name)))
-    setattr(owner, name, intercepted)
+    replace_attribute(undo, owner, name, intercepted)
+
+
+def replace_attribute(undo: ExitStack, owner: Any, name: str, value: Any) -> None:
+    """Set an attribute of a class or module until `undo` is closed. A later patch by the script stays in place."""
+    restore = (setattr, owner, name, vars(owner)[name]) if name in vars(owner) else (delattr, owner, name)
+    undo.callback(lambda: vars(owner).get(name) is value and restore[0](*restore[1:]))
+    setattr(owner, name, value)
+
+
+class _InstanceHook:
+    """Hooks a method's calls, but its class still shows the original, whose code the "bytecode" capture mode reads."""
+
+    def __init__(self, original: Hook, hook: Hook) -> None:
+        self._original = original
+        self._hook = hook
+
+    def __get__(self, instance: Any, kind: type | None = None) -> Hook:
+        return self._original if instance is None else functools.partial(self._hook, self._original, instance)
 
 
 def intercept_calls(undo: ExitStack, call_cell: Hook, call_function: Hook, call_gradient: Hook) -> None:
@@ -47,7 +65,22 @@ def intercept_calls(undo: ExitStack, call_cell: Hook, call_function: Hook, call_
     intercept(undo, nn.Cell, "__call__", call_cell)
     intercept(undo, get_jit_executor(), "__call__", call_executor)
     for kind in (base._Grad, base.GradOperation):
-        intercept(undo, kind, "__call__", make_gradient)
+        replace_attribute(undo, kind, "__call__", _InstanceHook(kind.__call__, make_gradient))
+
+
+def intercept_tracing(undo: ExitStack, note: Callable[[str], None]) -> None:
+    """Pass the capture mode to `note` before a function runs under `ms.jit` with "trace" or "bytecode"."""
+
+    def enter(mode: str, run: Hook, /, *args: Any, **kwargs: Any) -> Any:
+        note(mode)
+        return run(*args, **kwargs)
+
+    for name, module in sys.modules.copy().items():
+        members = vars(module) if name.startswith("mindspore.") and name.endswith(TRACING_MODULES) else {}
+        if "_jit_trace_begin" in members:
+            intercept(undo, module, "_jit_trace_begin", functools.partial(enter, "trace"))
+        if "PIJitCaptureContext" in members:
+            intercept(undo, module.PIJitCaptureContext, "__enter__", functools.partial(enter, "bytecode"))
 
 
 def intercept_reads(undo: ExitStack, read_value: Hook, read_array: Hook) -> None:
@@ -77,6 +110,15 @@ def list_abandoned_clones(parameters: Mapping[str, Parameter]) -> set[int]:
     """Return the ids of the results of `clone` that only their originals keep. The mapping must be a weak one."""
     originals = (getattr(item.param_info, "cloned_obj", []) for item in parameters.values())
     return {id(item) for clones in originals for item in clones if sys.getrefcount(item) <= ABANDONED_REFERENCES}
+
+
+def list_abandoned_inputs(tensors: list[Tensor]) -> set[int]:
+    """Return the ids of the results of `mutable`, as in a loss scaler, that only this list and MindSpore keep.
+
+    MindSpore keeps such an input of the latest compiled call, which after a fast-forward is an early one.
+    """
+    limit = ABANDONED_REFERENCES + 1
+    return {id(item) for item in tensors if vars(item).get(MUTABLE_ORIGIN) is item and sys.getrefcount(item) <= limit}
 
 
 def get_operator_seeds() -> dict[Any, int]:

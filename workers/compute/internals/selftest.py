@@ -141,6 +141,7 @@ FEATURES = (
         {
             "": "Tensor._item",
             ".ops.composite.base": "_Grad",
+            ".common": "jit_trace._jit_trace_begin",
             ".common.seed": "_KERNEL_SEED",
             ".nn:Cell": "_init_flag _is_check_and_refresh _params",
         },

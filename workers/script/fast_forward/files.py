@@ -44,8 +44,8 @@ EVENT_FILE = re.compile(r"tfevents\.[^/]*$")
 """Its name has the time and the host."""
 SUMMARY_PREFIX = "events.out.events.summary."
 """A child process of `SummaryRecord` writes such a file through a buffer, so it cannot be cut between two records."""
-TRACKER_FOLDERS = frozenset({"wandb", "swanlog", "mlruns"})
-"""Each run of a script registers there under a new id."""
+RUN_FOLDERS = frozenset({"wandb", "swanlog", "mlruns", "rewritten_network"})
+"""Trackers and `auto_mixed_precision` write there under a new id in each run of a script."""
 COMPRESSED_SUFFIXES = ".bz2", ".xz", ".lzma", ".zip"
 """An open file of these formats continues only if the fast-forward has written the same bytes."""
 
@@ -268,7 +268,7 @@ class LoopFiles:
         created = (each.before.path for each in self._own if not each.is_training and is_missing(each.before))
         renamed_in = {os.path.dirname(path) for path in created if path not in changed}
         for path in sorted(changed - known):
-            is_new_run = EVENT_FILE.search(path) or not TRACKER_FOLDERS.isdisjoint(path.split("/"))
+            is_new_run = EVENT_FILE.search(path) or not RUN_FOLDERS.isdisjoint(path.split("/"))
             matters = path in self._journal.trained or os.path.dirname(path) in renamed_in
             if matters and not is_new_run and os.path.lexists(path):
                 return path

@@ -5,17 +5,19 @@ import datetime
 import functools
 import json
 import os
+import pickle
 import random
 import signal
 import sys
 import time
+import types
 import uuid
 
 import mindspore as ms
 import mindspore.dataset as ds
 import numpy as np
 from kit import Points, arrays, data, digest, point
-from mindspore import nn, ops
+from mindspore import amp, nn, ops
 
 EPOCHS = 8
 if sys.argv[1] != "random_operators" or "PLAIN_SHAPE" in os.environ:  # Muster itself keeps Dropout on one thread
@@ -147,7 +149,7 @@ def gan():
             factor = generator(ms.Tensor(arrays()[0])).std()
 
             def score():
-                return generator.weight.sum() * factor
+                return generator.weight.sum() * factor * (datetime.datetime.now().year > 0)
 
             scale["score"] = ms.jit(score)
             critic.weight.set_data(critic.weight.clip(-0.1, 0.1))
@@ -162,6 +164,7 @@ class Source:
     def __init__(self):
         self.x, self.y = arrays()
         self.rng = np.random.default_rng(0)
+        self.samples = [types.SimpleNamespace(source=self) for _ in range(1001)]
 
     def __len__(self):
         return len(self.x)
@@ -303,6 +306,37 @@ def random_operators():
 
     dataset = data()
     report(losses=train(step, lambda: dataset), weight=digest([weight]))
+
+
+def mixed_precision():
+    """A network in a generated module, and a loss scaler, which marks its inputs as mutable."""
+    net = amp.auto_mixed_precision(nn.SequentialCell(Counting(), nn.Dense(8, 3)), "O1")
+    optimizer = nn.SGD(net.trainable_params(), 0.02)
+    scaler = amp.DynamicLossScaler(1024, 2, 5)
+    gradient = ms.value_and_grad(lambda x: net(x).square().mean() * scaler.scale_value, None, optimizer.parameters)
+
+    def step(x, y):
+        loss, grads = gradient(x)
+        optimizer(scaler.unscale(grads))
+        scaler.adjust(amp.all_finite(grads))
+        return scaler.unscale(loss)
+
+    dataset = data()
+    report(net, losses=train(step, lambda: dataset))
+
+
+def captured():
+    """The other capture modes. `Model.train` then ends the recording, but not the script's own patch."""
+    net, optimizer = build(kind=nn.SGD)
+    step = make_step(net, optimizer)
+    for x, y in data():
+        for mode in ("trace", "bytecode"):
+            ms.jit(lambda x: x * 2, capture_mode=mode)(x)
+        step(x, y)
+    clock, ms.Tensor.numpy = time.perf_counter, keep
+    ms.Model(net, nn.CrossEntropyLoss(), optimizer).train(1, data())
+    assert ms.Tensor.numpy is keep
+    assert pickle.loads(pickle.dumps(clock)) is time.perf_counter
 
 
 def late_effect():

@@ -144,7 +144,7 @@ class Batches:
                 leave_unstarted(iterator, data)
             else:
                 if current.stages:
-                    current.baseline = _walk_stages(current.stages)
+                    current.baseline = self._walk_stages(current.stages)
                     current.generators = read_generators()
                 start(iterator, data, *args, **kwargs)
         self._passes[id(iterator)] = current
@@ -162,10 +162,17 @@ class Batches:
     def _detect_changes(self, current: _Pass) -> None:
         if current.baseline is None or current.is_skipped:
             return
-        before, after = current.baseline, _walk_stages(current.stages)
+        before, after = current.baseline, self._walk_stages(current.stages)
         if paths := list_differences(before.values, after.values):
             self._changing.add(current.number)
             self._changed_objects.update(after.owners.get(path) or before.owners.get(path, 0) for path in paths)
+
+    def _walk_stages(self, stages: list[Any]) -> Heap:
+        """Return only the values: a kept tensor would outlive the script's variable, and then could not be restored."""
+        heap = Heap()
+        with self._tape.inspecting():
+            heap = walk(enumerate(stages), follows_globals=True)
+        return Heap(values=heap.values, owners=heap.owners)
 
     def _advance(self, advance: Callable[[Any], Any], iterator: Any) -> Any:
         tape = self._tape
@@ -241,12 +248,6 @@ def _list_stages(nodes: list[ds.Dataset]) -> list[Any]:
         elif not isinstance(part, str | int | None):
             stages.append(part)
     return stages
-
-
-def _walk_stages(stages: list[Any]) -> Heap:
-    """Return only the values: a kept tensor would outlive the script's variable, and then could not be restored."""
-    heap = walk(enumerate(stages), follows_globals=True)
-    return Heap(values=heap.values, owners=heap.owners)
 
 
 def _digest_batch(item: Any) -> int:

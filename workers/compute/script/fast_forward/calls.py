@@ -16,7 +16,6 @@ from typing import Any
 import mindspore as ms
 from mindspore import nn
 
-from workers.common.messages.compact import compact
 from workers.compute.internals.interception import get_operator_seeds, intercept_calls, is_first_call
 from workers.compute.script.cells import is_optimizer, to_array
 from workers.compute.script.fast_forward.batches import Batches
@@ -228,6 +227,7 @@ class Calls:
             return self._run_open(run)
         content, extras, generators = details
         if mode == Mode.SKIP:
+            self._graphs.begin_call([])  # as in the recording, which tells the operators of different calls apart
             result = tape.make_zeros(content)
             if extras:
                 self._graphs.repeat_draws(extras)
@@ -282,13 +282,11 @@ class Calls:
         return result
 
     def _describe_python(self, arguments: Any) -> dict[str, int]:
-        with self._tape.muted():
-            try:
-                roots = [*list_script_roots(), ("arguments", arguments)]
-                return walk(roots, self._batches.capture()[1]).describe_python()
-            except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
-                self._tape.problem = compact("heard_resume_inspection_failed", repr(error))
-                return {}
+        described: dict[str, int] = {}
+        with self._tape.muted(), self._tape.inspecting():
+            roots = [*list_script_roots(), ("arguments", arguments)]
+            described = walk(roots, self._batches.capture()[1]).describe_python()
+        return described  # noqa: RET504 - it stays empty after an error
 
     def _probe_weights(self, site: str, before: list[int]) -> None:
         """A graph shows no gradient or optimizer to Python, so look at its parameters."""

@@ -71,7 +71,8 @@ class Graphs:
         tape = self._tape
         if tape.depth:
             tape.is_new = True
-            self._pin_constants(lookup)
+            with tape.inspecting():
+                self._pin_constants(lookup)
         self._compiling = key
         self._compiled.pop(key, None)
         start = len(self.kernels.kernels)

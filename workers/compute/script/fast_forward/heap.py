@@ -25,8 +25,9 @@ import xxhash
 from mindspore import nn
 
 from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
+from workers.compute.internals.interception import list_abandoned_inputs
 from workers.compute.script import running
-from workers.compute.script.fast_forward.tape import FRAMEWORK, SCALARS
+from workers.compute.script.fast_forward.tape import FRAMEWORK, SCALARS, is_rewritten
 from workers.compute.script.objects import GLOBAL_RNGS
 from workers.numerics.state import Array
 from workers.snapshot.nodes import ATOMS, OUTPUT_ONLY, is_project_file, is_project_module, list_operands
@@ -47,6 +48,8 @@ RECOMPUTATION_STATE = "._recompute_cell.cpu_rng_state"
 MAX_ENTRIES = 1000
 """A larger container is sampled, unless the sample has tensors."""
 SAMPLED_ENTRIES = 100
+SAMPLED_DEPTH = 5
+"""A tensor that is nested deeper in a sampled entry counts as one in no variable."""
 MAX_ELEMENTS = 1 << 20
 """A larger array is sampled."""
 _EARLIER_MODULES: dict[str, Any] = {}
@@ -180,7 +183,7 @@ def list_script_roots() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the script's modules and running functions."""
     for name, module in sorted(running.list_modules().items()):
         is_new = type(module) is types.ModuleType and _EARLIER_MODULES.get(name) is not module
-        if is_new and is_project_module(module):
+        if is_new and is_project_module(module) and not is_rewritten(str(vars(module).get("__file__"))):
             prefix = "" if name == "__main__" else f"{name}."
             yield from ((prefix + key, item) for key, item in vars(module).copy().items() if not key.startswith("__"))
     frames = []
@@ -341,9 +344,31 @@ def _select_entries(entries: Any) -> Children:
     length = len(entries)
     if length > MAX_ENTRIES:
         sample = [(index, entries[index]) for index in range(length - 1, -1, -(length // SAMPLED_ENTRIES))]
-        if not walk(sample).tensors:
+        if not _has_tensors([entry for _, entry in sample]):
             return [("length", length), *sample]
     return list(enumerate(entries))
+
+
+def _has_tensors(entries: list[Any]) -> bool:
+    """Search only near the entries, which may refer to their dataset, and so to each other and to a network."""
+    seen: dict[int, Any] = {}
+    level = entries
+    for _ in range(SAMPLED_DEPTH):
+        if any(issubclass(type(item), ms.Tensor) for item in level):
+            return True
+        found = {id(item): item for item in level if type(item) not in SCALARS and id(item) not in seen}
+        seen |= found
+        level = [child for item in found.values() for child in _list_first_members(item)]
+    return False
+
+
+def _list_first_members(item: Any) -> list[Any]:
+    kind: Any = type(item)
+    if _is_opaque(kind) or issubclass(kind, (type, types.FunctionType, np.ndarray, *ATOMS)):
+        return []
+    if issubclass(kind, dict | list | tuple | collections.deque):
+        return list(islice(dict.values(item) if issubclass(kind, dict) else item, SAMPLED_ENTRIES))
+    return [child for _, child in _list_children(item, follows_globals=False)]
 
 
 def list_unreached(reached: Iterable[ms.Tensor]) -> list[ms.Tensor]:
@@ -353,5 +378,6 @@ def list_unreached(reached: Iterable[ms.Tensor]) -> list[ms.Tensor]:
         kinds += type.__subclasses__(kind)
     identities = set(map(id, reached))
     # Each instance refers to its class. Another thread's unfinished tuple is found only if it holds one of the classes.
-    found = (item for item in gc.get_referrers(*kinds) if issubclass(type(item), ms.Tensor))  # noqa: TID251
+    found = [item for item in gc.get_referrers(*kinds) if issubclass(type(item), ms.Tensor)]  # noqa: TID251
+    identities |= list_abandoned_inputs(found)
     return [item for item in found if id(item) not in identities and has_value(item)]

@@ -6,6 +6,7 @@ import functools
 import gc
 import os
 import pickle
+import pkgutil
 import random
 import resource
 import sys
@@ -23,7 +24,7 @@ import psutil
 
 from workers.common.messages.compact import compact
 from workers.compute.device.interface import get_target
-from workers.compute.internals.interception import intercept, intercept_reads
+from workers.compute.internals.interception import intercept, intercept_reads, replace_attribute
 from workers.compute.script.fast_forward.heap import digest_value
 from workers.compute.script.fast_forward.tape import FRAMEWORK, Tape
 from workers.snapshot.nodes import is_project_file
@@ -47,13 +48,17 @@ class _Observed:
 
     def __init__(self, function: Callable[..., Any], hook: Callable[..., Any]) -> None:
         functools.update_wrapper(self, function)
+        if hasattr(function, "__objclass__"):  # the compiler would otherwise parse the method as the script's code
+            self.__module__ = function.__objclass__.__module__
         self._call = functools.partial(hook, function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._call(sys._getframe(1), *args, **kwargs)
 
-    def __reduce__(self) -> str:
-        return str(vars(self)["__name__"])
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        name: str = vars(self)["__name__"]
+        is_installed = getattr(sys.modules[self.__module__], name, None) is self
+        return name if is_installed else (pkgutil.resolve_name, (f"{self.__module__}:{name}",))
 
 
 class Reads:
@@ -77,8 +82,7 @@ class Reads:
         hooks: list[tuple[Any, str, Callable[..., Any]]] = [(*each, self._measure) for each in functions]
         hooks += [(os, "urandom", self._draw), (random, "_urandom", self._draw), (time, "sleep", self._sleep)]
         for module, name, hook in hooks:
-            undo.callback(setattr, module, name, getattr(module, name))
-            setattr(module, name, _Observed(getattr(module, name), hook))
+            replace_attribute(undo, module, name, _Observed(getattr(module, name), hook))
         intercept(undo, psutil.Process, "memory_info", lambda read, item: self._measure(read, sys._getframe(2), item))
         for name in ("now", "utcnow"):
             method = vars(datetime.datetime)[name]

@@ -13,6 +13,7 @@ from mindspore import nn
 
 from workers.common.messages.compact import compact
 from workers.compute.device.restoring import is_view, restore_tensor, restore_view
+from workers.compute.internals.interception import intercept_tracing
 from workers.compute.script.cells import is_optimizer, to_array
 from workers.compute.script.compilations import Compiler
 from workers.compute.script.fast_forward.batches import Batches, DataState
@@ -91,8 +92,13 @@ class Recording:
         self._batches.install(self._undo)
         self._calls.install(self._undo)
         self._created.install(self._undo)
+        intercept_tracing(self._undo, self._note_tracing)
         self._compiler.listener = self._graphs
         RANDOM_OPERATORS.observe = self._graphs.observe_operator
+
+    def _note_tracing(self, mode: str) -> None:
+        """Such a graph would keep the zeros of skipped calls as constants."""
+        self.tape.problem = self.tape.problem or compact("heard_resume_capture_mode", mode)
 
     def end(self) -> None:
         """Stop observing the script."""
@@ -139,11 +145,9 @@ class Recording:
 
     def _compare_start(self, recorded: Mapping[str, int] | None) -> Mapping[str, int]:
         """Note what differs although nothing has been skipped. A rerun would differ there too."""
-        try:
+        heap = Heap()
+        with self.tape.inspecting():
             heap = self._walk(self._batches.capture()[1])
-        except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
-            self.tape.problem = compact("heard_resume_inspection_failed", repr(error))
-            return {}
         self.networks = _select_networks(heap.cells)
         values = heap.select_compared()
         if recorded is not None:

@@ -27,7 +27,15 @@ DTYPE_NAMES = "float16", "float32", "float64", "int8", "int16", "int32", "int64"
 DTYPES = {getattr(ms, name): name for name in (*DTYPE_NAMES, "bool_", "complex64", "complex128", "bfloat16")}
 FRAME_BYTES = 4 << 20
 """About this much of the log is held in memory."""
+STARTUP_BYTES = 96 << 20
+"""The same before training. Most scripts without an own loop end the recording earlier, and so store nothing."""
 EVENT_BYTES = 100
+REWRITTEN = "rewritten_network"
+
+
+def is_rewritten(file: str) -> bool:
+    """Return whether `auto_mixed_precision` has generated a source file, whose name then contains an address."""
+    return f"/{REWRITTEN}/" in file
 
 
 class Owner(Protocol):
@@ -113,6 +121,17 @@ class Tape:
         finally:
             self.depth -= 1
 
+    @contextmanager
+    def inspecting(self) -> Iterator[None]:
+        """Enclose a walk of the script's objects. An error in it ends the checkpoints, but not the script."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - arbitrary user objects
+            reason = compact("heard_resume_inspection_failed", repr(error))
+            if self.is_playing:
+                self.owner.refuse(reason)
+            self.problem = reason
+
     def locate(self, name: str, frame: FrameType) -> str:
         """Return the site of an event: its name, and the line from which the script has entered MindSpore."""
         while frame.f_back is not None and frame.f_code.co_filename.startswith(FRAMEWORK):
@@ -120,7 +139,8 @@ class Tape:
         code = frame.f_code
         key = name, id(code), frame.f_lasti
         if key not in self._sites:  # the entry keeps the code alive, so that its id stays unique
-            self._sites[key] = sys.intern(f"{name} at {Path(code.co_filename).name}:{frame.f_lineno}"), code
+            file = REWRITTEN if is_rewritten(code.co_filename) else Path(code.co_filename).name
+            self._sites[key] = sys.intern(f"{name} at {file}:{frame.f_lineno}"), code
         return self._sites[key][0]
 
     def append(self, event: Event, size: int = 0) -> None:
@@ -128,13 +148,13 @@ class Tape:
         self._events.append(event)
         self.position += 1
         self._bytes += size + EVENT_BYTES
-        if self._bytes > FRAME_BYTES and self.is_training:  # most other scripts end the recording before this
+        if self._bytes > (FRAME_BYTES if self.is_training else STARTUP_BYTES):
             self.flush()
 
     def flush(self) -> None:
         """Store the recorded events."""
         events, self._events, self._bytes = self._events, [], 0
-        if events:
+        if events and not self.problem:
             with self.muted():
                 self.owner.write(events)
 
