@@ -25,6 +25,8 @@ SITES = {
         "workers/common/storage/artifacts/workspace.py",
         "workers/conformance/recordings.py",
         "workers/script/completion.py",
+        "workers/script/fast_forward/loop.py",  # markers of a fast-forward that has ended
+        "workers/script/proof.py",  # the witnesses of old checkpoints
         "workers/data/files/mirror.py",
         "workers/tokens/buckets.py",
         "workers/weights/huggingface/metadata.py",

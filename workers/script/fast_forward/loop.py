@@ -246,7 +246,9 @@ class OwnLoop:
         if joined() < len(attempt.plan.members):
             self._give_up(compact("heard_resume_independent_ranks"))
         self._first_step = self._find_own_checkpoint()
-        if self._first_step or not attempt.ruling.is_left_alone:  # otherwise only its output shows where it is
+        is_warm_up = attempt.starts_from_hooks and attempt.saved_resume.job  # the job's step is a training call's
+        # Without a known checkpoint, only the output of a script that resumes itself shows where it is.
+        if not is_warm_up and (self._first_step or not attempt.ruling.is_left_alone):
             self._count_from(self._first_step)
         self._saved_at = time.monotonic()
 
