@@ -217,15 +217,18 @@ def side_effects():
     """A cell that counts its calls, NumPy batches, and output folders that must not exist."""
     net, optimizer = build(Counting())
     step = make_step(net, optimizer)
-    iterator = data().create_tuple_iterator(num_epochs=EPOCHS, output_numpy=True)
+    dataset = data()
     os.mkdir("run")
+
+    def read_epoch():
+        return dataset.create_tuple_iterator(num_epochs=1, output_numpy=True)
 
     def save(epoch):
         os.mkdir(f"run/{epoch}")
         with open(f"run/{epoch}/weights.txt", "x") as file:
             file.write(repr(net[0].weight.asnumpy().tolist()))
 
-    report(net, losses=train(lambda x, y: step(ms.Tensor(x), ms.Tensor(y)), lambda: iterator, save))
+    report(net, losses=train(lambda x, y: step(ms.Tensor(x), ms.Tensor(y)), read_epoch, save))
 
 
 def two_ranks():

@@ -220,6 +220,8 @@ class Batches:
         if current.is_skipped:
             self.write_generators(generators or {})
             return self._tape.make_zeros(form) if current.is_running else None
+        if form is None and current.is_running:  # the next restart must read it too
+            self._needed.add(current.number)
         if digest == (None if batch is None else _digest_batch(batch)):
             return batch
         if current.is_seeded or (batch is None) != (digest is None):
