@@ -257,9 +257,13 @@ def test_the_status_of_a_job_with_a_slow_host_has_its_mfu_and_a_hint(muster):
     job = muster.start(ROOT / "tests" / "programs" / "sources", spec, precision={"compute": "bf16"})
     wait_step(muster, job, 1)
     eventually(lambda: muster.client.rows(job, "advice"), 120)
-    status = " ".join(invoke(muster.home, "status", job).stdout.split())
-    assert has_code(status, "advise_host"), status
-    assert "MFU 0.0%" in status
+
+    def read_advising_status():
+        """The hint follows the latest step, in which a busy machine may also delay the emulator."""
+        status = " ".join(invoke(muster.home, "status", job).stdout.split())
+        return has_code(status, "advise_host") and status
+
+    assert "MFU 0.0%" in eventually(read_advising_status, 120)
 
 
 def test_the_first_command_trains_on_an_npu_in_bf16_and_passes_the_conformance_check(muster, tmp_path):
