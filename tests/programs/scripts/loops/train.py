@@ -386,11 +386,22 @@ class Trainer:
         return loss
 
 
+class ShuffledIndices:
+    """A sampler that does not derive from `ds.Sampler`, so MindSpore wraps it."""
+
+    def __len__(self):
+        return 24
+
+    def __iter__(self):
+        return iter(random.sample(range(24), 24))
+
+
 def trainer():
     state = Trainer()
     iterator = ds.GeneratorDataset(state.generate, ["x", "y"]).batch(8).create_tuple_iterator(num_epochs=EPOCHS)
-    validation = ds.GeneratorDataset(lambda: iter([arrays(1)] * 3), ["x", "y"])
-    factors = iter(np.linspace(1, 2, 3 * EPOCHS).tolist())
+    validation = ds.NumpySlicesDataset(arrays(1), ["x", "y"], sampler=ShuffledIndices()).batch(8)
+    # This draw precedes the iterator's first batch, but is not its pipeline's.
+    factors = iter(np.linspace(random.random(), 2, 3 * EPOCHS).tolist())
     score = nn.WithLossCell(state.net, lambda logits, y: logits.sum() * next(factors))
     losses = []
     for _ in range(EPOCHS):

@@ -26,6 +26,8 @@ from workers.compute.script.objects import DATASET_PARTS, GLOBAL_RNGS
 UNSEEDED = 5489
 """The default of `ds.config.get_seed`, with which a pipeline takes its seeds from the system."""
 SAMPLED_ELEMENTS = 256
+WRAPPED_PARTS = "transforms", "transform", "source", "sampler", "child_sampler"
+"""The attributes in which MindSpore's wrappers hold the script's objects."""
 
 
 @dataclass(slots=True)
@@ -46,9 +48,8 @@ class _Pass:
     last_batch: Any = None
     """Only if it has NumPy arrays."""
     baseline: Heap | None = None
-    generators: dict[str, Any] = field(default_factory=dict)
-    """Their states at the start, until the first batch shows which of them the pipeline uses."""
     shared: frozenset[str] = frozenset()
+    """The global generators that the pipeline has used for its first batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +146,6 @@ class Batches:
             else:
                 if current.stages:
                     current.baseline = self._walk_stages(current.stages)
-                    current.generators = read_generators()
                 start(iterator, data, *args, **kwargs)
         self._passes[id(iterator)] = current
         self._latest[nodes[-1]] = current.number
@@ -185,12 +185,13 @@ class Batches:
             return advance(iterator)
         batch = None
         with tape.muted():
+            # The first request launches the pipeline, so any draw since the iterator's creation is the script's.
+            generators = read_generators() if current.baseline is not None and not current.batches else {}
             if not current.is_skipped:
                 with suppress(StopIteration):
                     batch = advance(iterator)
-            if current.generators:
-                current.shared = frozenset(select_changed(current.generators).keys() & GLOBAL_RNGS.keys())
-                current.generators = {}
+            if generators:
+                current.shared = frozenset(select_changed(generators).keys() & GLOBAL_RNGS.keys())
             current.batches += 1
             current.is_running = batch is not None
             batch = self._play(current, batch) if tape.is_playing else self._record(current, batch)
@@ -246,7 +247,7 @@ def _list_stages(nodes: list[ds.Dataset]) -> list[Any]:
         if isinstance(part, list | tuple) and part and (callable(part[0]) or isinstance(part[0], str)):
             parts += part if callable(part[0]) else ()
         elif str(type(part).__module__).startswith("mindspore."):
-            parts += [vars(part).get(name) for name in ("transforms", "transform", "source")]
+            parts += [vars(part).get(name) for name in WRAPPED_PARTS]
         elif not isinstance(part, str | int | None):
             stages.append(part)
     return stages
