@@ -117,7 +117,7 @@ class Recording:
     @property
     def randomness(self) -> str:
         """Why the steps after a checkpoint need not be those of the recorded run, or ""."""
-        return self.inexactness or find_randomness() or self.tape.randomness
+        return self.inexactness or self.tape.randomness or find_randomness()  # a reshuffle matters most
 
     def _walk(self, skipped: Iterable[object]) -> Heap:
         heap = walk([*list_script_roots(), ("arguments", self._calls.arguments)], set(skipped))
