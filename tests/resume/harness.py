@@ -112,6 +112,7 @@ class Job:
         self.generation = -1
         self.report = RankReport()
         self.events = list[Record]()
+        self.notes = list[str]()
 
     @property
     def log(self):
@@ -198,6 +199,7 @@ class Job:
             crashes = list_crashes(ranks)
         self.report = (list_stopped(ranks) or ranks)[0].report
         self.events = [record for record in ranks[0].records if record.kind in ("resume", "rerun")]
+        self.notes = [record.name for record in ranks[0].records if record.kind == "note"]
         assert self.report.state == {"": "finished", "kill": "training"}.get(fault, "stopped") or (
             fault == "pause" and self.report.state == "finished"
         ), "\n".join([*crashes, self.log.read_text()])

@@ -94,6 +94,7 @@ def test_a_mixed_precision_loop_resumes(servers, tmp_path):
 
 def test_the_hooks_leave_capture_modes_and_patches_working(servers, tmp_path):
     job = LoopJob(servers, tmp_path, "captured").run()
+    assert ["a restart repeats it from its start" in note for note in job.notes] == [True]
     assert "capture mode `trace`" in job.texts()
     assert "[ERROR] PI" not in job.log.read_text(), "the bytecode compiler has failed, and the function ran eagerly"
 

@@ -29,6 +29,9 @@ Result = TypeVar("Result")
 MAX_TIMES = 20
 """Window size for the median step time."""
 
+LOSSES_BEFORE_NOTE = 10
+"""Fewer losses after `Model.train` are taken for the results of an evaluation."""
+
 
 class ResumeStatus(msgspec.Struct, frozen=True):
     """The resume status stored in a checkpoint's manifest."""
@@ -104,6 +107,9 @@ class Attempt:
     has_moved_start: bool = False
     """Whether the script asks for other steps than in its first attempt."""
     keeper: CheckpointKeeper | None = None
+    losses_after_call: int | None = None
+    """The losses printed since `Model.train` has returned. None before that, and while a hook saves checkpoints."""
+    has_noted_late_loop: bool = False
     _announced: str = ""
     _own_checkpoints: Reason = NOTHING
     """What the latest RERUN event has said about the script's own checkpoints."""
@@ -207,6 +213,13 @@ class Attempt:
         """Warn that a script trains without any of Muster's hooks. A hook that follows retracts the warning."""
         if not self.has_hooks and not self._announced:
             self.announce(compact("heard_resume_left_alone", compact(Code.HEARD_RESUME_OWN_LOOP)), reruns=True)
+
+    def count_loss_after_call(self) -> None:
+        """Say once that an own loop after `Model.train` has no checkpoints, although the job is resumable."""
+        self.losses_after_call = (self.losses_after_call or 0) + 1
+        if self.losses_after_call == LOSSES_BEFORE_NOTE and not (self.has_noted_late_loop or self.has_announced_rerun):
+            self.has_noted_late_loop = True
+            self.record_text("note", Reason.of("resume_loop_after_call"))
 
     def retry(self, write: Callable[[], Result]) -> Result:
         """Repeat a write while the storage is full or unavailable, as checkpoints do."""

@@ -63,8 +63,14 @@ class OutputParser:
     def report_progress(self, text: str) -> None:
         """Report the step and loss in a line, or in one frame of a progress bar."""
         attempt = self._attempt
-        if attempt is None or (attempt.has_hooks and not attempt.counts_steps):
+        if attempt is None:
             return
+        if not attempt.has_hooks or attempt.counts_steps:
+            self._report_loss(attempt, text)
+        elif attempt.losses_after_call is not None and self._reader.read(text) is not None:
+            attempt.count_loss_after_call()
+
+    def _report_loss(self, attempt: Attempt, text: str) -> None:
         progress = self._reader.read(text)
         if progress is None:
             return

@@ -143,6 +143,7 @@ class Training:
 
     def _take_over(self) -> None:
         self.on_takeover()
+        self._attempt.losses_after_call = None
         if self._is_stopping:  # a custom loop has ended before its witness
             self._stop()
         if self._own_loop_folders is None:
@@ -328,6 +329,7 @@ class Training:
             if self.wants_state and self._is_writer:
                 self._save_completed(call)
         self._resumer.release()
+        self._attempt.losses_after_call = 0
         self._attempt.page.enter(Activity.EVALUATE, self._attempt.step)
         self.is_under_way = False
 

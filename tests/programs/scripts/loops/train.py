@@ -329,7 +329,7 @@ def mixed_precision():
 
 
 def captured():
-    """The other capture modes. `Model.train` then ends the recording, but not the script's own patch."""
+    """The other capture modes. `Model.train` then ends the recording, but not the script's own patch. A loop follows."""
     net, optimizer = build(kind=nn.SGD)
     step = make_step(net, optimizer)
     for x, y in data():
@@ -340,6 +340,8 @@ def captured():
     ms.Model(net, nn.CrossEntropyLoss(), optimizer).train(1, data())
     assert ms.Tensor.numpy is keep
     assert pickle.loads(pickle.dumps(clock)) is time.perf_counter
+    for epoch in range(2 * EPOCHS):
+        print(f"epoch: {epoch}, loss is {step(x, y)}")
 
 
 def late_effect():
