@@ -2,6 +2,7 @@
 
 import shutil
 
+import psutil
 import pytest
 
 from tests.resume.harness import TIMEOUT_SECONDS, fork_servers
@@ -9,9 +10,12 @@ from tests.resume.test_object_store import S3Job
 from tests.resume.test_own_loops import LOOPS, LoopJob
 from tests.support.eventually import eventually
 from tests.support.servers.s3_server import run_moto
+from workers.common.entry_points import SPARE_SCRIPT
 from workers.common.wire.protocol import Cadence
 
 pytestmark = pytest.mark.mindspore
+
+KINDS = "resume", "rerun"
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +36,7 @@ def run_with_spare(servers, folder, shape):
         eventually(rank.has_exited, TIMEOUT_SECONDS)
     assert rank.report.state == "finished", job.log.read_text()
     assert job.steps() == list(range(24))
-    return [(record.kind, record.name) for record in rank.records if record.kind in ("resume", "rerun")]
+    return [(record.kind, record.name) for record in rank.records if record.kind in KINDS]
 
 
 def test_a_spare_process_confirms_the_first_checkpoint(servers, tmp_path):
@@ -44,6 +48,27 @@ def test_a_spare_process_confirms_the_first_checkpoint(servers, tmp_path):
 def test_a_spare_process_announces_a_rerun_before_any_failure(servers, tmp_path):
     kind, text = run_with_spare(servers, tmp_path, "late_effect")[-1]
     assert (kind, "state.late differs" in text) == ("rerun", True), text
+
+
+def test_the_spare_processes_of_two_ranks_form_their_own_group(servers, tmp_path):
+    variables = {"SPARE_DELAY_SECONDS": "0", "EPOCHS": "1000", "EPOCH_SECONDS": "0.5"}
+    job = LoopJob(servers, tmp_path, "two_ranks", variables=lambda _: variables, checkpoint=Cadence(9, 0))
+    with job.launch() as (ranks, members):
+        eventually(lambda: all(map(list_spares, ranks)), TIMEOUT_SECONDS)
+        (port,) = {spare.environ()["MS_SCHED_PORT"] for rank in ranks for spare in list_spares(rank)}
+        assert not members[0].address.endswith(f":{port}")
+        eventually(lambda: not any(tmp_path.glob("rank-*/spare-*")), TIMEOUT_SECONDS)
+        assert not any(map(list_spares, ranks))
+        steps = len(job.steps())
+        eventually(lambda: len(job.steps()) > steps + 3, TIMEOUT_SECONDS)
+    events = [
+        (each.kind, "spare process" in each.name) for rank in ranks for each in rank.records if each.kind in KINDS
+    ]
+    assert events == [("resume", False), ("resume", True)]
+
+
+def list_spares(rank):
+    return [each for each in psutil.Process(rank.forked.pid).children() if SPARE_SCRIPT.module in each.cmdline()]
 
 
 def test_a_log_above_its_budget_is_announced(servers, tmp_path):

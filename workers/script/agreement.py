@@ -27,6 +27,8 @@ class RankRequest:
 
     save: bool = False
     stop: bool = False
+    trial: bool = False
+    """Whether the ranks exchange the state of their spare processes."""
 
 
 NOTHING = RankRequest()
@@ -46,14 +48,15 @@ class Agreement:
         if step < self._next_step:
             return NOTHING
         seconds = (now - self._exchanged_at) / (step - self._exchanged_step)
-        save, stop, slowest = self._gather(np.array([request.save, request.stop, seconds], np.float32)).max(axis=0)
+        own = np.array([request.save, request.stop, request.trial, seconds], np.float32)
+        save, stop, trial, slowest = self._gather(own).max(axis=0)
         # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
         # steps may be faster than later ones.
         interval = min(int(POLL_INTERVAL_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._exchanged_step))
         self._next_step = step + max(1, interval)
         self._exchanged_at = now
         self._exchanged_step = step
-        return RankRequest(bool(save), bool(stop))
+        return RankRequest(bool(save), bool(stop), bool(trial))
 
 
 def find_replicated(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:

@@ -44,7 +44,7 @@ from workers.script.completion import await_completion, wait_for_markers
 from workers.script.fast_forward.loop import OwnLoop
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
-from workers.script.rendezvous import Rendezvous
+from workers.script.rendezvous import Rendezvous, reserve_port
 from workers.script.start_checkpoint import load_start
 from workers.script.tokenizing import run_tokenization
 from workers.script.training import Stopped, Training
@@ -96,7 +96,7 @@ def main(channel_number: int) -> int:
     DELAYS.handler = channel.report_storage_delay
     SECRET_REFERENCES.register(work.secrets)
     preemption = PreemptionNotice(channel)
-    with _reserve_port(work.listen) as reservation:
+    with reserve_port(work.listen) as reservation:
         host, port = reservation.getsockname()[:2]
         channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}", notes=describe_mindspore())
         plan = channel.wait_plan(0)
@@ -108,14 +108,6 @@ def main(channel_number: int) -> int:
             text = log_error(error, folder)
             kind = "rendezvous" if isinstance(error, RendezvousFailed) else rank_main.classify_error(error)
             return _fail(channel, rank_main.failure_of(kind, summary, text, -1))
-
-
-def _reserve_port(host: str) -> socket.socket:
-    """Reserve a rendezvous port. Another socket with SO_REUSEADDR can still listen on it."""
-    reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind((host, 0))
-    return reservation
 
 
 def _join_generation(

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pwd
+import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
 
@@ -26,6 +27,19 @@ from workers.script.snapshots import resume_folder
 RENDEZVOUS_VARIABLE = "MUSTER_RENDEZVOUS"
 """If it is "scheduler", a CPU job joins through MindSpore's scheduler, as jobs on accelerators do."""
 POLL_SECONDS = 0.05
+
+
+def reserve_port(host: str) -> socket.socket:
+    """Reserve a rendezvous port. Another socket with SO_REUSEADDR can still listen on it."""
+    reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind((host, 0))
+    return reservation
+
+
+def uses_store(environment: Mapping[str, str]) -> bool:
+    """Return whether CPU ranks join through a TCP store, and not through the scheduler."""
+    return supports_store() and environment.get(RENDEZVOUS_VARIABLE) != "scheduler"
 
 
 def _require_account(uid: int) -> None:
@@ -54,9 +68,7 @@ class Rendezvous:
     def join(self, native_init: Callable[[], None]) -> None:
         """Form the process group, in place of `native_init`."""
         is_cpu = self._attempt.work.device == "cpu"
-        wants_scheduler = self._environment.get(RENDEZVOUS_VARIABLE) == "scheduler"
-        can_use_store = is_cpu and supports_store()
-        if can_use_store and not wants_scheduler:
+        if is_cpu and uses_store(self._environment):
             join_through_store(self._host, self._port, self._attempt.rank, self._ranks, self._timeout)
             return
         table = os.environ.get("RANK_TABLE_FILE")

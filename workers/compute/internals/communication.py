@@ -24,6 +24,8 @@ POLL_SECONDS = 0.002
 WAKE_SECONDS = 0.02, 0.25
 """Delay and interval for waking a rank. MindSpore gives up after about 30 failed attempts."""
 STORE_RELEASE = (2, 10)
+STORE_MODULES = "mindspore.mint.distributed.distributed", "mindspore.ops.function.comm_func"
+"""Each defines a `TCPStore` class in that release."""
 NATIVE_INITS = ("init_cluster", "init_hccl")
 """The functions behind `init()`: one for MCCL and NCCL, and one for HCCL."""
 FUNCTION_MODULES = "mindspore.communication.comm_func", "mindspore.mint.distributed", "mindspore.ops.communication"
@@ -129,6 +131,20 @@ def join_through_store(host: str, port: int, rank: int, ranks: int, timeout_seco
     with _interrupting_sleeps():
         management._init_cluster_with_store(timeout_seconds * 1000, ranks, rank, store, "")
     _stores.append(store)
+
+
+def restrict_stores(allowed_port: int, refuse: Callable[[], None]) -> None:
+    """Call `refuse` before a TCP store opens on another port, as in `init_process_group` with a fixed address."""
+    modules: list[Any] = [import_module(name) for name in STORE_MODULES]
+    create = modules[0].TCPStoreClient
+
+    def create_checked(host: str, port: int, *args: Any) -> Any:
+        if port != allowed_port:
+            refuse()
+        return create(host, port, *args)
+
+    for module in modules:
+        module.TCPStoreClient = create_checked
 
 
 @contextmanager

@@ -349,6 +349,7 @@ class OwnLoop:
     def _handle_lost_peers(self, now: float) -> None:
         """Meet again at the next step, because a rank may have evaluated alone. Give up if that fails too."""
         self._attempt.page.enter(Activity.IDLE, self._attempt.step)
+        self._spare.cancel()  # only some ranks may have received its latest messages
         if self._has_reconnected:
             self._peers_lost_at = now
             self._peers.close()
@@ -374,7 +375,10 @@ class OwnLoop:
         wants_save = self._is_save_owed or now - self._saved_at >= interval or bool(self._find_problem())
         wants_save |= self._request.is_outstanding(attempt.channel.wanted_save, step, self._saved_step)
         wants_stop = attempt.channel.newest_plan() > attempt.plan.generation
-        agreed = self._agreement.exchange(self._boundaries, RankRequest(wants_save, wants_stop), now)
+        request = RankRequest(wants_save, wants_stop, self._spare.has_message)
+        agreed = self._agreement.exchange(self._boundaries, request, now)
+        if agreed.trial:
+            self._spare.exchange(self._gather)
         self._is_stopping |= agreed.stop
         is_due = agreed.save or self._is_stopping or bool(cadence.every_steps and not step % cadence.every_steps)
         if is_due and self._pending is None and self._samples is None:

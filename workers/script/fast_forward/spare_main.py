@@ -1,16 +1,18 @@
-"""The spare process of spare.py: `python -m ... FOLDER HIDES_OUTPUTS`. It writes a ruling if it can tell."""
+"""The spare process of spare.py: `python -m ... FOLDER HIDES_OUTPUTS RANK_PID`. It writes a ruling, or null."""
 
 import os
 import pickle
+import signal
 import sys
 from pathlib import Path
 from typing import NoReturn
 
 import msgspec
-import psutil
 
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
+from workers.common.processes import end_with_parent
+from workers.compute.internals.communication import intercept_init, join_through_store, restrict_stores
 from workers.compute.script import running
 from workers.compute.script.bindings import Bindings
 from workers.compute.script.compilations import Compiler
@@ -21,6 +23,7 @@ from workers.script.fast_forward.checkpoints import check_resume, decode_state
 from workers.script.fast_forward.files import LoopFiles
 from workers.script.fast_forward.log import Event, read_log
 from workers.script.fast_forward.spare import REQUEST, RESULT
+from workers.script.rank_environment import RENDEZVOUS_TIMEOUT_SECONDS
 from workers.script.witness import Samples, sample_state
 from workers.snapshot.files import FileTracker
 from workers.snapshot.streams import OPEN_STREAMS
@@ -32,10 +35,12 @@ class Trial:
     def __init__(self, folder: Path, *, hides_outputs: bool) -> None:
         self._folder = folder
         self._hides_outputs = hides_outputs
+        self._rank, self._ranks = int(os.environ["RANK_ID"]), int(os.environ["RANK_SIZE"])
+        self._address = os.environ["MS_SCHED_HOST"], int(os.environ["MS_SCHED_PORT"])
         request = pickle.loads((folder / REQUEST).read_bytes())  # noqa: S301 - the parent's file
         self._job, self._argv, self.is_forced, workdir, store, shared, state, self._arrays = request
         self._saved = decode_state(state)
-        self._tracker = FileTracker(Path(workdir), Path(store), 0)
+        self._tracker = FileTracker(Path(workdir), Path(store), self._rank)
         self._files = LoopFiles(self._tracker, folder, list(map(Path, shared)))
         self._compiler = Compiler(Bindings())
         self._recording = Recording(self, self._compiler, self._saved.script, read_log(Path(store), self._saved.log))
@@ -46,8 +51,11 @@ class Trial:
         workdir = self._tracker.workdir
         self._compiler.install()
         bind_device("cpu", 0)
+        if self._ranks > 1:
+            restrict_stores(self._address[1], lambda: os._exit(1))
+            intercept_init(lambda _: self._join())
         running.set_up_environment(workdir, has_path=True)
-        running.seed_generators(self._job, 0, is_resumable=True)
+        running.seed_generators(self._job, self._rank, is_resumable=True)
         OPEN_STREAMS.install()
         self._files.install()
         self._files.enter_view(self._saved.files, hides_outputs=self._hides_outputs, refuse=self.refuse)
@@ -57,20 +65,28 @@ class Trial:
         except (OSError, MemoryError):  # the rank may hold a port or a lock
             self._exit(None)
         except Exception as error:  # noqa: BLE001 - arbitrary user code
-            if not self._recording.tape.is_training and not self._files.own_resume:
+            # In a group, the script may have read a file that another rank is writing.
+            if (self._ranks > 1 or not self._recording.tape.is_training) and not self._files.own_resume:
                 self._exit(None)
             self.refuse(compact("heard_resume_raised", repr(error)))
         except SystemExit:
             pass
         self._exit(None)
 
+    def _join(self) -> None:
+        try:
+            join_through_store(*self._address, self._rank, self._ranks, RENDEZVOUS_TIMEOUT_SECONDS)
+        except Exception:  # noqa: BLE001 - the script must not handle it, and continue without a group
+            os._exit(1)
+
     def _exit(self, ruling: Ruling | None) -> NoReturn:
-        if ruling is not None:
-            with self._tracker.suspended():
-                (self._folder / RESULT).write_bytes(msgspec.json.encode(ruling))
-        for child in psutil.Process().children(recursive=True):
-            child.kill()
-        os._exit(0)  # the script's handlers must not run
+        """Write the result, and wait for the rank's SIGKILL. An earlier exit would fail the peers' collectives."""
+        with self._tracker.suspended():
+            partial = self._folder / f"{RESULT}.partial"
+            partial.write_bytes(msgspec.json.encode(ruling))
+            partial.replace(self._folder / RESULT)
+        while True:
+            signal.pause()
 
     def refuse(self, reason: str) -> NoReturn:
         """See Owner."""
@@ -110,4 +126,6 @@ class Trial:
 
 
 if __name__ == "__main__":
-    Trial(Path(sys.argv[1]), hides_outputs=sys.argv[2] == "1").run()
+    end_with_parent()
+    if os.getppid() == int(sys.argv[3]):  # the rank may have ended during the imports
+        Trial(Path(sys.argv[1]), hides_outputs=sys.argv[2] == "1").run()

@@ -19,7 +19,7 @@ import numpy as np
 from kit import Points, arrays, data, digest, point
 from mindspore import amp, nn, ops
 
-EPOCHS = 8
+EPOCHS = int(os.environ.get("EPOCHS", "8"))
 if sys.argv[1] != "random_operators" or "PLAIN_SHAPE" in os.environ:  # Muster itself keeps Dropout on one thread
     ms.device_context.cpu.op_tuning.threads_num(1)  # with more, even plain MindSpore differs between runs
 if sys.argv[1] not in ("gan", "side_effects"):  # the others take a fraction of the time without the launch threads
@@ -248,6 +248,7 @@ def two_ranks():
     def save(epoch):
         if get_rank() == 0:
             ms.save_checkpoint(net, f"epoch-{epoch}.ckpt")
+        time.sleep(float(os.environ.get("EPOCH_SECONDS", "0")) if epoch > 3 else 0)
 
     dataset = data(num_shards=2, shard_id=get_rank())
     report(net, losses=train(step, lambda: dataset, save))
