@@ -328,7 +328,7 @@ def test_resume_policy(new_job, shape, resume, steps, event):
     ("shape", "step", "remedies"),
     [
         ("pynative_random_function", 1, {"--elastic", "resume=muster"}),
-        ("pynative_printing_loop", 0, {"muster.script"}),
+        ("pynative_printing_loop", 2, {"muster.script"}),
         ("pynative_reporting_loop", 0, {"muster.script"}),
         pytest.param("pynative_silent_loop", 0, {"muster.script"}, marks=pytest.mark.sample(1)),
         pytest.param("sink", 0, {"--elastic"}, marks=pytest.mark.sample(1)),
@@ -343,7 +343,7 @@ def test_a_rerun_is_announced_at_the_start_with_the_options_that_apply(new_job, 
 
 def test_a_training_call_retracts_the_warning_about_a_custom_loop(new_job):
     events = new_job("pynative_late_training", checkpoint=Cadence(0, 0)).run().events
-    assert [(event.kind, event.step) for event in events] == [("rerun", 0), ("resume", 1)]
+    assert [(event.kind, event.step) for event in events] == [("rerun", 2), ("resume", 1)]
 
 
 def test_checkpoint_of_6bc8056_resumes(new_job):

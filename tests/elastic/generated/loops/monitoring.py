@@ -183,7 +183,9 @@ def tensor_average(script):
     script.add("averages = [item * 1 for item in net.trainable_params()]")
     update = "averages = [0.9 * old + 0.1 * new for old, new in zip(averages, net.trainable_params())]"
     script.add_to("after_step", update)
-    script.add_to("after_training", "for item, mean in zip(net.trainable_params(), averages):\n    item.set_data(mean)")
+    script.add_to(
+        "after_training", "for item, averaged in zip(net.trainable_params(), averages):\n    item.set_data(averaged)"
+    )
 
 
 @CONTROL.idiom(1.5)

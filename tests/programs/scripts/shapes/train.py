@@ -256,7 +256,8 @@ def unseeded():
 
 
 def pynative_printing_loop():
-    print("epoch: 1, step: 1, loss is 0.7")
+    for step in (1, 2, 3):  # a script may print a loss or two before its first step
+        print(f"epoch: 1, step: {step}, loss is 0.7")
 
 
 def pynative_reporting_loop():
