@@ -25,12 +25,16 @@ POLL_SECONDS = 0.1
 MAX_CONFLICTS_SHOWN = 5
 
 
+def mark_ended(attempt: Attempt) -> None:
+    """Store the files of a script that has finished, and then its marker."""
+    attempt.persist_files()
+    attempt.storage.put(attempt.name_marker("ended", attempt.rank), b"")
+
+
 def await_completion(attempt: Attempt, weights: str, checkpoint: int) -> Result:
-    """Wait until all ranks' scripts have finished, and return the job's result."""
+    """Wait until all ranks have called `mark_ended`, and return the job's result."""
     job = attempt.work.job
     storage = attempt.storage
-    attempt.persist_files()
-    storage.put(attempt.name_marker("ended", attempt.rank), b"")
     if attempt.rank == 0:
         wait_for_markers(attempt, "ended")
         outputs = _collect_outputs(attempt) if storage.is_remote else None

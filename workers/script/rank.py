@@ -40,7 +40,7 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.notice import has_own_handler, on_notice
 from workers.script import hooks
 from workers.script.attempt import Attempt
-from workers.script.completion import await_completion, wait_for_markers
+from workers.script.completion import await_completion, mark_ended, wait_for_markers
 from workers.script.fast_forward.loop import OwnLoop
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
@@ -232,8 +232,9 @@ def _report_end(
     loop.finish()
     weights, checkpoint = training.finish()
     end_script()
-    weights, checkpoint = loop.save_final() or (weights, checkpoint)
     release_checkpoints(attempt)
+    mark_ended(attempt)  # first, because the final save waits for the other ranks' scripts
+    weights, checkpoint = loop.save_final() or (weights, checkpoint)
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
     return 0
