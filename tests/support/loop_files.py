@@ -43,7 +43,8 @@ class Rank:
         self.progress.saves_within_step = True
         self.keeper = CheckpointKeeper(self.files, run, self.progress, self.warn, lambda: 0)
         self.checkpoint = self.job / f"checkpoint-{run.rank}"
-        self.saved_step, self.saved = 0, FileState()
+        self.saved_step = 0
+        self.saved = FileState()
         if self.checkpoint.exists():
             data = self.checkpoint.read_bytes()
             self.saved_step, self.saved = msgspec.msgpack.decode(data, type=tuple[int, FileState])
@@ -94,7 +95,8 @@ class Rank:
         if self.saved_step:
             refuse = lambda problem: self.give_up(refused=problem)  # noqa: E731
             self.loop.enter_view(self.saved, hides_outputs=self.hides_outputs, refuse=refuse)
-        script = sys.modules["__main__"] = ModuleType("__main__")
+        script = ModuleType("__main__")
+        sys.modules["__main__"] = script
         vars(script).update(steps=self.steps, RANK=self.run.rank, OUTSIDE=self.root / "outside", sync=self.barrier.wait)
         vars(script).update(weights=lambda step: MEANINGLESS if self.files.is_private else f"weights {step}")
         try:

@@ -271,7 +271,8 @@ class Attempt:
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""
         self.step = step
-        self.entered = self._reported_step = step
+        self.entered = step
+        self._reported_step = self.entered
         self.has_begun_training = True
 
     def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
@@ -282,7 +283,8 @@ class Attempt:
         is_first = self._reported_at is None
         if is_first or step > self._reported_step or not self.counts_steps:
             self._reported_at = now
-        self.step = self._reported_step = max(self.step, step)
+        self.step = max(self.step, step)
+        self._reported_step = self.step
         self.has_begun_training = True
         if self.keeper is not None:
             self.keeper.observe_step()

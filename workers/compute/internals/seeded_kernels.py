@@ -158,7 +158,8 @@ def can_reach_kernels() -> bool:
 def _end_search(search: BlockSearch) -> None:
     """Make a new kernel treat any input as one block."""
     if (search.best_seconds, search.calls) == (sys.float_info.max, 0):
-        search.block_size = search.calls = 1 << 60
+        search.block_size = 1 << 60
+        search.calls = 1 << 60
 
 
 def _declare(symbol: bytes) -> Any:

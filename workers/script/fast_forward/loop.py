@@ -109,7 +109,9 @@ class OwnLoop:
         self._first_step = 0
         self._boundaries = 0
         self._saved_step = attempt.step if self._saved else 0
-        self._saved_at = self._reported_at = self._stepped_at = time.monotonic()
+        self._saved_at = time.monotonic()
+        self._reported_at = self._saved_at
+        self._stepped_at = self._saved_at
         self._has_checkpoint = self._saved is not None
         self.step_seconds = 0.0
         self._final: tuple[dict[str, Array], list[dict[str, str]], frozenset[str]] | None = None
@@ -147,7 +149,8 @@ class OwnLoop:
             if len(attempt.storage.list(self._tries_folder)) >= MAX_UNFINISHED_TRIES:
                 restart_with(attempt, Ruling(compact("heard_resume_unfinished_tries", MAX_UNFINISHED_TRIES)))
             return read_start(attempt)
-        attempt.step = attempt.entered = 0
+        attempt.step = 0
+        attempt.entered = 0
         attempt.announce(compact(Code.HEARD_RESUME_RERUNNING, compact("heard_resume_rescaled")), reruns=True)
         return None, {}
 
@@ -302,7 +305,8 @@ class OwnLoop:
         self._output.unmute()
         self._samples = sample_state(self._recording.read_trained())
         self._count_from(saved.script["step"])
-        self._saved_at = self._stepped_at = time.monotonic()
+        self._saved_at = time.monotonic()
+        self._stepped_at = self._saved_at
         self._agreement = Agreement(self._gather, self._saved_at)
 
     def _barrier(self) -> None:

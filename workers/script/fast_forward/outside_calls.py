@@ -142,7 +142,8 @@ class OutsideCalls:
     def observe_socket(self, connection: socket.socket) -> None:
         """Note a connection or a datagram. Unix sockets connect the script's own processes."""
         if not self._has_connected and connection.family != socket.AF_UNIX and find_caller() not in OWN_PACKAGES:
-            self.has_calls = self._has_connected = True
+            self.has_calls = True
+            self._has_connected = True
             self._check_upload()
 
     def _check_upload(self) -> None:

@@ -91,7 +91,8 @@ class Spare:
     def poll(self) -> str:
         """Apply the trial's result once there is one. Return why the job would be rerun, or ""."""
         if self._ruling is not None:
-            ruling, self._ruling = self._ruling, None
+            ruling = self._ruling
+            self._ruling = None
             if ruling != Ruling():
                 store_ruling(self._attempt, ruling)
             self._problem = ruling.problem
@@ -115,7 +116,8 @@ class Spare:
         elif message is not None and not is_early:
             values, reason, ruling = message
             reply = gather(values).T, agree_on_reason(reason, gather)
-            self._message, self._ruling = None, ruling
+            self._message = None
+            self._ruling = ruling
             self._replies.put(reply)
 
     def _share(self, *values: float, reason: str = "", ruling: Ruling | None = None) -> tuple[Array, str]:
@@ -161,7 +163,8 @@ class Spare:
         with reserve_port(self._attempt.work.listen) as reservation:
             (ports,), _ = self._share(reservation.getsockname()[1])
             environment = self._environment | {"MS_SCHED_PORT": str(int(ports[0]))}
-            process = self._process = subprocess.Popen(command, env=environment, cwd=folder, **streams)  # type: ignore[call-overload]
+            process = subprocess.Popen(command, env=environment, cwd=folder, **streams)  # type: ignore[call-overload]
+            self._process = process
             try:
                 return self._agree_on_result(process, folder / RESULT, hides_outputs=hides_outputs)
             finally:

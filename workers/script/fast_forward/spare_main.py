@@ -35,7 +35,8 @@ class Trial:
     def __init__(self, folder: Path, *, hides_outputs: bool) -> None:
         self._folder = folder
         self._hides_outputs = hides_outputs
-        self._rank, self._ranks = int(os.environ["RANK_ID"]), int(os.environ["RANK_SIZE"])
+        self._rank = int(os.environ["RANK_ID"])
+        self._ranks = int(os.environ["RANK_SIZE"])
         self._address = os.environ["MS_SCHED_HOST"], int(os.environ["MS_SCHED_PORT"])
         request = pickle.loads((folder / REQUEST).read_bytes())  # noqa: S301 - the parent's file
         self._job, self._argv, self.is_forced, workdir, store, shared, state, self._arrays = request

@@ -162,7 +162,8 @@ class Batches:
     def _detect_changes(self, current: _Pass) -> None:
         if current.baseline is None or current.is_skipped:
             return
-        before, after = current.baseline, self._walk_stages(current.stages)
+        before = current.baseline
+        after = self._walk_stages(current.stages)
         if paths := list_differences(before.values, after.values):
             self._changing.add(current.number)
             self._changed_objects.update(after.owners.get(path) or before.owners.get(path, 0) for path in paths)

@@ -203,7 +203,8 @@ class Calls:
 
     def _run_whole(self, run: Run, reads: list[Any] | None, constants: list[Any]) -> Any:
         tape = self._tape
-        tape.is_new = tape.has_effect = False
+        tape.is_new = False
+        tape.has_effect = False
         self._graphs.begin_call(constants)
         self._reads.inner = reads
         tape.depth += 1

@@ -23,7 +23,8 @@ def read_generators(skipped: Collection[str] = ()) -> dict[str, Any]:
 
 def mark_generators() -> dict[str, object]:
     """Return values that change when a global generator is used. This is much faster than `read_generators`."""
-    numpy, python = GLOBAL_RNGS["numpy.random"], GLOBAL_RNGS["random"]
+    numpy = GLOBAL_RNGS["numpy.random"]
+    python = GLOBAL_RNGS["random"]
     # `get_bit_generator` needs NumPy 1.24.
     bits = next(item for item in gc.get_referents(numpy) if isinstance(item, np.random.BitGenerator))
     return {

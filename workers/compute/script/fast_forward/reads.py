@@ -184,7 +184,8 @@ class Reads:
 
     def _call_muted(self, read: Callable[[], Any]) -> Any:
         """One method of a tensor may call another."""
-        inner, self.inner = self.inner, None
+        inner = self.inner
+        self.inner = None
         self._tape.depth += 1
         try:
             return read()

@@ -179,7 +179,8 @@ class Recording:
             elif (item.nbytes < INLINE_BYTES and not isinstance(item, ms.Parameter)) or item.dtype == ms.string:
                 tensors[path] = to_array(item).copy()
             else:
-                tensors[path] = key = keys.setdefault(id(item), f"state/{len(keys)}")
+                tensors[path] = keys.setdefault(id(item), f"state/{len(keys)}")
+                key = tensors[path]
                 if key not in arrays:
                     arrays[key] = to_array(item).copy()
         self._keep_parameters(heap, tensors)  # first, which releases those of an earlier phase

@@ -153,7 +153,9 @@ class Tape:
 
     def flush(self) -> None:
         """Store the recorded events."""
-        events, self._events, self._bytes = self._events, [], 0
+        events = self._events
+        self._events = []
+        self._bytes = 0
         if events and not self.problem:
             with self.muted():
                 self.owner.write(events)
