@@ -16,9 +16,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoints.checkpoint import Save, Saver, assign, should_postpone
-from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries, save_folder
-from workers.common.storage.retrying import poll_intervals
+from workers.common.storage.checkpoints.checkpoint import Save
+from workers.common.storage.checkpoints.lineage import save_folder
 from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
@@ -27,6 +26,7 @@ from workers.script.agreement import Agreement, Gather, RankRequest, agree_on_re
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.proof import Proof, Randomness
 from workers.script.resuming import Resumer
+from workers.script.saving import ScriptSaver, select_piece
 from workers.script.snapshots import write_completed
 from workers.script.witness import count_witness_steps
 from workers.snapshot.calls import Call, Resumption
@@ -35,7 +35,6 @@ from workers.snapshot.files import FileTracker, Version
 if TYPE_CHECKING:  # the module loads MindSpore
     from workers.compute.script.cells import Cells
 
-POLL_SECONDS = 0.05
 MAX_STOP_STEP_SECONDS = 5.0
 """A stop waits for the witness of its checkpoint only if a step takes at most this long."""
 MAX_COMPLETED_GIB = 16
@@ -70,9 +69,7 @@ class Training:
         """The folders of the checkpoints that existed before the first training call. Only rank 0 lists them."""
         self._files = files
         self._agreement = Agreement(gather, time.monotonic())
-        warn = attempt.channel.report_storage_error
-        self._saver = Saver(attempt.storage, self._report_published, warn, attempt.upload_files)
-        self._saver.reserve_numbers(attempt.work.job, max(attempt.start.number, attempt.plan.last_number))
+        self._saver = ScriptSaver(attempt, gather)
         self._is_save_owed = False
         self._call: Call | None = None
         self._places: list[Place] = []
@@ -85,7 +82,6 @@ class Training:
         self._is_skipped = False
         self._is_compiled = False
         self._has_sink = False
-        self._last_save: Save | None = None
         self._saved_step = attempt.step
         self._saved_at = time.monotonic()
         self._save_request = SaveRequest()
@@ -212,9 +208,8 @@ class Training:
         if self._call is None:
             self._attempt.announce_own_loop()  # without `resume`, nothing is saved
             self._advance(1, epoch, metrics)
-        elif (
-            not self._is_stopping
-        ):  # from a callback: the training loop counts this step, and its state is not consistent yet
+        elif not self._is_stopping:
+            # From a callback: the training loop counts this step, and its state is not consistent yet.
             self._attempt.report_step(self._job_step, epoch, metrics)
 
     def _advance(
@@ -266,7 +261,7 @@ class Training:
         """Save a checkpoint, and stop at once, or after the steps to its witness if they are quick and harmless."""
         if not self._save(is_stop=True):
             return
-        self._wait_for_checkpoint()
+        self._saver.wait()
         self._is_stopping = True
         if not self._proof.is_recording:
             self._stop()
@@ -311,8 +306,7 @@ class Training:
     def _should_postpone(self) -> bool:
         """Agree on whether a rank is still writing the previous checkpoint, which would block the next one."""
         self._attempt.page.enter(Activity.SAVE, self._attempt.step)
-        backlogs = self._gather(np.array([self._saver.check_backlog()], np.float32))
-        return should_postpone(map(int, backlogs.flat))
+        return self._saver.should_postpone()
 
     def leave(self, *, is_complete: bool) -> None:
         """End the current call, and store the state that the code after it depends on."""
@@ -367,7 +361,7 @@ class Training:
         self._report_start()
         number = 0
         if self._job_step and self._save(is_final=True):
-            number = self._wait_for_checkpoint()
+            number = self._saver.wait()
         networks, main = self._cells.networks()
         keys = networks[main] if len(networks) > 1 else {key: key for key in arrays if "/" not in key}
         return sha256_of({name: arrays[key] for name, key in keys.items()}), number
@@ -421,21 +415,17 @@ class Training:
         if not is_final:
             self._announce(problem)
         writer = attempt.rank if ranks > 1 else 0
-        assigned = assign({name: arrays[name].nbytes for name in shared}, ranks)[writer]
-        own = {name: arrays[name] for name in assigned}
-        prefix = f"rank-{writer}/" if writer else ""
-        own |= {prefix + name: value for name, value in arrays.items() if name not in shared}
         # A generation publishes a step only once, but the script may change the weights after its last step.
         generation = attempt.plan.generation
-        is_repeated = self._last_save is not None and self._last_save.step == attempt.step
+        is_repeated = self._saver.last is not None and self._saver.last.step == attempt.step
         if is_repeated or (is_final and self._is_step_taken()):
             generation += 1
         head = self._make_head(problem, is_apart)
         if not (is_final or self._reruns(problem)) and (steps := self._count_witness_steps(files, is_stop=is_stop)):
             head["witness"] = f"{generation}-{attempt.step}"
             self._proof.begin_recording(head["witness"], parameters, attempt.step + steps)
-        self._last_save = Save(attempt.work.job, attempt.step, generation, writer, ranks, head, share=(0, 1))
-        self._saver.begin(self._last_save, own)
+        save = Save(attempt.work.job, attempt.step, generation, writer, ranks, head, share=(0, 1))
+        self._saver.begin(save, select_piece(arrays, shared, writer, ranks))
         return True
 
     def _make_head(self, problem: str, is_apart: bool) -> dict[str, Any]:
@@ -480,19 +470,3 @@ class Training:
         else:
             text = compact("heard_resume_resumes") if is_seekable else compact("heard_resume_replays")
         self._attempt.announce(text, reruns=self._reruns(problem))
-
-    def _wait_for_checkpoint(self) -> int:
-        """Wait until rank 0 has published the latest save, and return its number."""
-        self._saver.wait()
-        intervals = poll_intervals(self._attempt.storage, POLL_SECONDS)
-        while (save := self._last_save) is not None:
-            for entry in read_summaries(self._attempt.storage, save.job):
-                if isinstance(entry, Checkpoint) and (entry.generation, entry.step) == (save.generation, save.step):
-                    return entry.number
-            time.sleep(next(intervals))
-        return 0
-
-    def _report_published(self, save: Save, number: int) -> None:
-        """Report a published checkpoint. Called by the saver's thread."""
-        self._attempt.channel.update_report(saved_step=save.step)
-        self._attempt.channel.report_checkpoint(save.generation, save.step, number)

@@ -66,7 +66,7 @@ class FlakyStore(FolderStorage):
 def store(tmp_path, monkeypatch):
     for module in ("common.storage.retrying", "common.storage.checkpoints.checkpoint", "rank.checkpoints.saving"):
         monkeypatch.setattr(f"workers.{module}.RETRY_SECONDS", 0.001)
-    for module in ("common.storage.checkpoints.checkpoint", "script.training"):
+    for module in ("common.storage.checkpoints.checkpoint", "script.saving"):
         monkeypatch.setattr(f"workers.{module}.POLL_SECONDS", 0.001)
     for module in ("checkpoints.staging", "folder"):
         monkeypatch.setattr(f"workers.common.storage.{module}.CHUNK_BYTES", 1 << 14)

@@ -440,7 +440,7 @@ class OwnLoop:
             return
         state = LoopState(capture.state, pending.log, pending.files, witness)
         attempt.page.enter(Activity.SAVE, step)
-        self._saver.begin(pending.step, capture.arrays, capture.networks, capture.trained, state)
+        self._saver.save(pending.step, capture.arrays, capture.networks, capture.trained, state)
         self._announce()
         if self._is_stopping:
             self._spare.cancel()
@@ -524,7 +524,7 @@ class OwnLoop:
         try:
             steps, counts = self._gather(np.array([attempt.step, len(networks)], np.float32)).T
             if steps[0] and counts.all():
-                self._saver.begin(self._agree_on_step(), arrays, networks, trained, None)
+                self._saver.save(self._agree_on_step(), arrays, networks, trained, None)
                 return weights, self._saver.wait()
         except PeersLost:
             self._peers.close()

@@ -188,7 +188,7 @@ def train(folder: Path, ranks: int, steps: int, cells: list[Cells], batches: int
         enter(mine, batches)
         for step in range(1, steps + 1):
             end_step(mine, step)
-        mine._wait_for_checkpoint()
+        mine._saver.wait()
         mine._proof.wait()
 
     among(ranks, act)
@@ -211,7 +211,7 @@ def test_checkpoints_carry_non_finite_metrics(tmp_path: Path) -> None:
         end_step(mine, 1)
         mine._attempt.report_step(1, 0, {"up": float("inf"), "gap": float("nan")})
         end_step(mine, 2)
-        mine._wait_for_checkpoint()
+        mine._saver.wait()
 
     among(1, act)
     records = load_newest(FolderStorage(tmp_path), "j", 100).head["records"]
@@ -343,6 +343,6 @@ def test_a_step_that_an_own_loop_has_saved_is_not_saved_again_in_its_generation(
     mine.resume()
     for _ in range(steps):
         mine.note(0, {})
-    number = mine.finish()[1] if steps == 2 else mine._wait_for_checkpoint()
+    number = mine.finish()[1] if steps == 2 else mine._saver.wait()
     newest = load_newest(storage, "j", 100)
     assert (newest.number, newest.step, newest.tensors["weight"][0]) == (number, steps, 6)

@@ -137,7 +137,7 @@ def run_ranks(folder, generation, updates, losses=(1, 1), last=3, **options):
                 mine.note(0, {"loss": losses[rank]} if losses[rank] else {"rate": 1})
         except Restart as restart:
             return restart.args[0]
-        mine._wait_for_checkpoint()
+        mine._saver.wait()
         mine._proof.wait()
         return events[-1]
 
