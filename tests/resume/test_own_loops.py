@@ -10,7 +10,6 @@ from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
 from tests.support.eventually import eventually
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Plan
-from workers.common.wire.reports import RESTART
 
 pytestmark = pytest.mark.mindspore
 
@@ -29,14 +28,6 @@ class LoopJob(Job):
 
     def texts(self):
         return " ".join(record.name for record in self.events)
-
-    def run_to_ruling(self):
-        """Run an attempt that asks for a new generation, and return why."""
-        with self.launch() as (ranks, _):
-            eventually(lambda: ranks[0].report.failure or ranks[0].has_exited(), TIMEOUT_SECONDS)
-        failure = ranks[0].report.failure
-        assert getattr(failure, "kind", None) == RESTART, self.log.read_text()
-        return failure.summary
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +57,7 @@ def test_a_loop_resumes_after_a_kill_and_a_pause(servers, plain, tmp_path, shape
 
 def test_a_second_try_hides_the_earlier_outputs(servers, plain, tmp_path):
     job = LoopJob(servers, tmp_path, "side_effects").run("kill", "step-13")
-    job.run_to_ruling()
+    job.run_to_restart()
     job.run("kill", "step-19").run()
     assert job.steps()[0] > 13
     assert job.files() == plain("side_effects")
@@ -75,7 +66,7 @@ def test_a_second_try_hides_the_earlier_outputs(servers, plain, tmp_path):
 @pytest.mark.parametrize(("shape", "cause", "tries"), [("late_effect", "late", 2), ("hidden_state", "step 14", 1)])
 def test_a_wrong_fast_forward_is_rerun(servers, plain, tmp_path, shape, cause, tries):
     job = LoopJob(servers, tmp_path, shape).run("kill", "step-15")
-    assert cause in [job.run_to_ruling() for _ in range(tries)][-1]
+    assert cause in [job.run_to_restart() for _ in range(tries)][-1]
     assert job.run().steps()[0] == 0
     assert job.files() == plain(shape)
 
@@ -101,12 +92,12 @@ def test_the_hooks_leave_capture_modes_and_patches_working(servers, tmp_path):
 
 def test_a_meaningless_zero_is_not_taken_for_a_constant(servers, tmp_path):
     job = LoopJob(servers, tmp_path, "running_sum").run("kill", "step-11")
-    assert "in no variable" in [job.run_to_ruling() for _ in range(2)][-1]
+    assert "in no variable" in [job.run_to_restart() for _ in range(2)][-1]
 
 
 def test_a_script_that_resumes_itself_is_left_alone(servers, plain, tmp_path):
     job = LoopJob(servers, tmp_path, "own_resume").run("kill", "step-13")
-    assert "last.ckpt" in job.run_to_ruling()
+    assert "last.ckpt" in job.run_to_restart()
     assert job.run().steps()[0] == 12
     assert job.files() == plain("own_resume")
 

@@ -131,8 +131,6 @@ class Calls:
         is_outermost = not self._open_calls
         if is_outermost:
             self._end_step_before(site, arguments)
-            if tape.thread is None:
-                return run()
             self._has_trained = False
         self._has_trained |= name in (GRADIENT, COMPILED_GRADIENT)
         if tape.is_playing and tape.is_training:
