@@ -14,7 +14,8 @@ DRAWS = 20
 TOLERANCE = 1e-4
 COMPARED = ("gradient of", "update of", "logits of", "exported")
 KNOWN_MISSES = {("glm4_moe", 10): 2e-4}
-"""Bounds on the draws that exceed the tolerance. docs/decisions/language-models.md explains this one's 1.4e-4."""
+"""Bounds on the draws that exceed the tolerance. This one has a hidden size of 4, which amplifies rounding: it differs
+by 1.4e-4, but is closer to a float64 result (5e-5) than transformers is (8e-5)."""
 
 
 def list_seeds(family):
