@@ -57,6 +57,8 @@ ALWAYS_RUN += ("masked", "bf16"), ("masked-hybrid", "fp32"), ("joined", "bf16"),
 COMPILED_CASES = ("qwen2",)
 """The CPU compiles these, because MindSpore's compiler can confuse two calls of a cell that have the same shapes."""
 ALL_LINEAR = {"lora": 3, "lora_targets": "all-linear"}
+WHOLE_ATTENTION = {"model": str(FOLDER / "glm4_moe"), "config": {}, "parts": 3}
+"""More partitions than key-value heads. Attention gets a gradient from each sum after it, and from the residual."""
 KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
 FORWARD = "aclnnFlashAttentionVarLenScore"
 GRADIENT = "aclnnFlashAttentionUnpaddingScoreGrad"
@@ -214,6 +216,10 @@ def test_a_layer_has_few_kernels_and_never_waits(run_on_npu):
         pytest.param(ALL_LINEAR, "all", 45, id="lora"),
         pytest.param(ALL_LINEAR | {"parts": 2}, "none", 27, id="partitions", marks=pytest.mark.sample(1)),
         pytest.param({"lora": 0}, "none", 3, id="full", marks=pytest.mark.sample(1)),
+        pytest.param(
+            {"lora_targets": ["q_proj", "o_proj"]} | WHOLE_ATTENTION, "none", 11, id="lora-with-whole-attention"
+        ),
+        pytest.param({"lora": 0} | WHOLE_ATTENTION, "all", 7, id="full-with-whole-attention"),
     ],
 )
 def test_casting_small_weights_together_changes_no_bit(worker, describe, params, recompute, saved_casts):

@@ -1,7 +1,8 @@
 """bfloat16 copies of small weights, such as LoRA's factors, which a few kernels make for a whole pass.
 
 Mixed precision would launch two casts for each weight: of its values, and of its gradient. A copy is a leaf of the tape
-with the weight's name, so its gradient stays in bfloat16 until its bucket is accumulated. No bit changes.
+with the weight's name, so its gradient stays in bfloat16 until its bucket is accumulated. One read can get a
+gradient from several segments of the tape, which then adds them in float32. No bit changes.
 
 The recipe opts in by setting a weight's `muster_cast` to None. It reads that weight once per call of its block, and
 takes the attribute's value instead if that is set. So does the fused `rms_norm`.
@@ -72,6 +73,7 @@ def _create_copy(weight: Parameter, value: DeviceArray) -> Parameter:
     is_trained = needs_gradient(weight)
     copy = Parameter(np.zeros(1, np.float32), weight.name, requires_grad=is_trained)
     copy.muster_trained = is_trained
+    copy.muster_is_cast = True
     bind(copy, value)
     autograd.track(copy, is_trained)
     return copy

@@ -168,7 +168,7 @@ class Tape:
                 if isinstance(source, Variable):
                     source.add_gradient(gradient)
                 elif gradient is not None:
-                    totals[source.name] = add(totals.get(source.name), gradient)
+                    totals[source.name] = _add_weight_gradient(source, totals.get(source.name), gradient)
 
         self.records[-1].segments.append(differentiate)
 
@@ -217,6 +217,13 @@ def _pass_gradient(tensor: Tensor, output: Variable, source: Variable, different
         source.add_gradient(output.take_gradient())
     else:
         differentiate()
+
+
+def _add_weight_gradient(weight: Parameter, total: Value | None, gradient: Value) -> Value:
+    """Add a segment's gradient. Those of a cast copy (cast_copies.py) are added in float32, like its weight's own."""
+    if total is not None and getattr(weight, "muster_is_cast", False):
+        return add(total.astype(np.float32, copy=False), gradient.astype(np.float32, copy=False))
+    return add(total, gradient)
 
 
 def add(total: Value | None, gradient: Value) -> Value:
