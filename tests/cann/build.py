@@ -41,7 +41,7 @@ WITHOUT_EFFECT = re.compile(
     # Settings of timeouts, overflow and the compiler. Emulated kernels have one behavior.
     | aclrtSet(OpExecuteTimeOut|DeviceSatMode)
     | aclSetCompileopt | aclopSetCompileFlag | aclSetTensorDescName | HcclSetConfig
-    | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdt(Stop|Destroy|Clean)Channel
+    | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdtStopChannel
     # A pool for the host memory of aclnn's first phase.
     | (Un)?InitHugeMemThreadLocal | ReleaseHugeMem
     # The graph library's record of an operator's prototype, which only whole-graph execution reads.

@@ -113,6 +113,12 @@ ARITHMETIC = {
     "non-finite values": forward(
         apply_each(ops.isfinite, ops.isinf, ops.isnan, lambda x: ops.nan_to_num(x, 2.0, 3.0, 4.0)), SPECIAL
     ),
+    "overflow": forward(
+        lambda x, y: [ops.operations.nn_ops.AllFinite()((first * 1, y * 1)) for first in (x, y)],
+        SPECIAL,
+        ROWS,
+        formula=lambda x, y: [~ops.isfinite(first).all() for first in (x, y)],
+    ),
     "in place": forward(
         update_in_place, ROWS, POSITIVE, formula=lambda x, y: ((x + 2 * y - y * y) * y / (y + 1) + 1.5) * 3 / 7
     ),
@@ -121,12 +127,13 @@ ARITHMETIC = {
         lambda x, y, z: (
             generated.addcmul_ext_op(x, y, z, 2),
             generated.addcdiv_ext_op(x, y, z, 2),
+            ops.Addcmul()(x, y, z, Tensor(3.0)),
             mint.lerp(x, y, z),
         ),
         ROWS,
         (7,),
         POSITIVE,
-        formula=lambda x, y, z: (x + 2 * y * z, x + 2 * y / z, x + z * (y - x)),
+        formula=lambda x, y, z: (x + 2 * y * z, x + 2 * y / z, x + 3 * y * z, x + z * (y - x)),
     ),
     "clamps": case(
         lambda x, y: (mint.clamp(x, -0.5, 0.3), mint.clamp(x, -y, y), mint.clamp(x, 0.1)),

@@ -29,13 +29,20 @@ INVALID_OPERAND = 161002
 UNSUPPORTED = 207000
 OUT_OF_MEMORY = 207001
 NO_DEVICE = 207004
+QUEUE_FULL = 207014
+END_OF_SEQUENCE = 507005
 LOST_HEARTBEAT = 507010
 KERNEL_EXCEPTION = 507015
+AICPU_EXCEPTION = 507018
 SYNC_TIMEOUT = 507046
 DRIVER_ERROR = 507899
 FLOAT32 = 0
 INT16 = 6
 MIB = 1 << 20
+HANDLE_CREATORS = (
+    *("aclCreateTensor", "aclCreateTensorDesc", "aclCreateDataBuffer", "aclopCreateAttr"),
+    *("acltdtCreateChannelWithCapacity", "acltdtCreateDataset", "acltdtCreateDataItem"),
+)
 
 
 class Runtime:
@@ -44,7 +51,8 @@ class Runtime:
     def __init__(self, node):
         self.node = node
         self.library = ctypes.CDLL(str(node.home / "lib64/libascendcl.so"))
-        self.library.aclCreateTensor.restype = c_void_p
+        for name in HANDLE_CREATORS:
+            getattr(self.library, name).restype = c_void_p
 
     def __getattr__(self, name):
         function = getattr(self.library, name)
@@ -73,6 +81,24 @@ class Runtime:
         executor = c_void_p()
         status = self.aclnnMatmulGetWorkspaceSize(*tensors, 0, byref(c_size_t()), byref(executor))
         return status or self.aclnnMatmul(None, 0, executor, stream)
+
+    def send(self, channel, values=None):
+        """Send a batch of one column without waiting for room, or else the end of the data."""
+        item = (1, None, 0, FLOAT32, None, 0)
+        if values is not None:
+            column = np.array(values, np.float32)
+            item = (0, byref(ctypes.c_int64(column.size)), 1, FLOAT32, column.ctypes.data, column.nbytes)
+        dataset = self.acltdtCreateDataset()
+        self.acltdtAddDataItem(dataset, self.acltdtCreateDataItem(*item))
+        return self.acltdtSendTensor(channel, dataset, 0)
+
+    def get_next(self, name, out, stream=None):
+        """Launch GetNext for four numbers."""
+        attributes = self.aclopCreateAttr()
+        self.aclopSetAttrString(attributes, b"channel_name", name)
+        description = c_void_p(self.aclCreateTensorDesc(FLOAT32, 1, byref(ctypes.c_int64(4)), 2))
+        outputs = byref(description), byref(c_void_p(self.aclCreateDataBuffer(out, 16)))
+        return self.aclopCompileAndExecute(b"GetNext", 0, None, None, 1, *outputs, attributes, 0, 0, None, stream)
 
     def prepare_product(self):
         """Return the addresses of a matrix and of new memory for its square."""
@@ -202,6 +228,29 @@ def test_injected_faults_hang_a_stream_flip_a_bit_and_lose_the_device(acl):
     assert acl.aclrtSynchronizeStream(None) == LOST_HEARTBEAT
     acl.node.repair()
     assert acl.multiply(x, out) == LOST_HEARTBEAT
+
+
+@in_new_process()
+def test_a_device_queue_blocks_when_empty_or_full_and_keeps_its_order(acl):
+    _, out = acl.prepare_product()
+    channel = acl.acltdtCreateChannelWithCapacity(0, b"data", 2)
+    assert acl.get_next(b"other", out) == INVALID_PARAMETER
+    assert acl.get_next(b"data", out) == 0
+    assert acl.aclrtSynchronizeStreamWithTimeout(None, 0) == SYNC_TIMEOUT
+    # The third send runs the pending GetNext.
+    assert [acl.send(channel, [value] * 4) for value in range(4)] == [0, 0, 0, QUEUE_FULL]
+    assert acl.download(out).tolist() == [0] * 4
+    acl.get_next(b"data", out)
+    size = c_size_t()
+    for expected in 2, 1:
+        assert (acl.acltdtQueryChannelSize(channel, byref(size)), size.value) == (0, expected)
+    assert acl.download(out).tolist() == [1] * 4
+    assert acl.acltdtCleanChannel(channel) == 0
+    for values, status in ([7] * 3, AICPU_EXCEPTION), (None, END_OF_SEQUENCE):
+        stream = acl.create("aclrtCreateStream")
+        acl.send(channel, values)
+        acl.get_next(b"data", out, stream)
+        assert acl.aclrtSynchronizeStream(stream) == status
 
 
 @in_new_process()

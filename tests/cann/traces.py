@@ -27,7 +27,7 @@ class Event:
     kind: str
     """`kernel`, `upload`, `download`, `device` (a copy within it), `host`, `fill`, `wait`, `open`, HCCL's `send` and
     `receive`, `poll` (the host has seen an event after an HCCL operation complete), `stream_wait` (another stream
-    waits for such an event), or one of RESOURCES."""
+    waits for such an event), `dequeue` (a launch of GetNext), or one of RESOURCES."""
     size: int = 0
     """The bytes that were moved or filled, or the new amount of a resource. For `open`, the device's index."""
     blocks: bool = False
@@ -47,7 +47,7 @@ class Event:
 
     @property
     def is_launch(self):
-        return self.kind in ("kernel", "device", "fill")
+        return self.kind in ("kernel", "device", "fill", "dequeue")
 
     @property
     def is_transfer(self):

@@ -22,6 +22,7 @@ from tests.cann.kernels.rules import (
     erf,
     promote,
     read_as,
+    read_number,
 )
 from tests.cann.tensors import Tensor, require
 
@@ -274,3 +275,10 @@ def add_all(terms: Input(NUMBERS, many=True), out: Output("terms"), *, N):
         len(terms) == N and {(term.shape, term.dtype) for term in terms} == {(out.shape, out.dtype)}, "terms differ"
     )
     out.write(sum(term.read() for term in terms))
+
+
+@aclop("Addcmul", MATH + "addcmul")
+def add_scaled_product(
+    x: Input(SUMMABLE), first: Input("x"), second: Input("x"), value: Input(SUMMABLE), out: Output("x")
+):
+    out.write(x.read() + first.read() * second.read() * read_number(value))

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from tests.cann.declarations import DType, Input, Ints, Output, Scalar, aclnn, aclop
+from tests.cann.declarations import DType, InPlace, Input, Ints, Output, Scalar, aclnn, aclop
 from tests.cann.kernels.rules import (
     BOOL,
     COMMON,
@@ -240,3 +240,9 @@ def search_sorted(
     # The count of smaller elements does not depend on their order, so the sorter is not needed.
     rows = sequence.read() if sequence.ndim == 1 else sequence.read()[..., None, :]
     out.write((np.less_equal if right else np.less)(rows, x.read()[..., None]).sum(-1))
+
+
+# Despite its name, it flags an infinite or NaN element. MindSpore clears the flag, and passes it to a call per tensor.
+@aclnn("AllFinite", "MindSpore's own kernel, in lib/plugin/ascend/custom_ascendc_910b")
+def flag_overflow(x: Input(FLOATS, contiguous=True), flag: InPlace(BOOL)):
+    flag.write(flag.read() | (not np.isfinite(x.read()).all()))

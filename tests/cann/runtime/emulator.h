@@ -44,9 +44,12 @@ enum Status : int {
   OUT_OF_MEMORY = 207001,
   NO_DEVICE = 207004,
   QUEUE_EMPTY = 207013,
+  QUEUE_FULL = 207014,
+  END_OF_SEQUENCE = 507005,
   LOST_HEARTBEAT = 507010,
   REPORT_TIMEOUT = 507012,
   KERNEL_EXCEPTION = 507015,
+  AICPU_EXCEPTION = 507018,
   SYNC_TIMEOUT = 507046,
   EVENT_TIMEOUT = 507047,
   TRANSFER_TIMEOUT = 507048,
@@ -149,12 +152,17 @@ void wait_for_change(Lock &lock);
 void notify_waiters();
 bool is_hanging();
 void check_device_works(Lock &lock);
+Clock::time_point get_deadline(int timeout_ms);
+bool is_reached(Position position);
 bool try_run(Lock &lock, Position end);
 void fail_stream(Stream *stream, const Error &error);
 Position enqueue_transfer(Lock &lock, Stream *stream, std::shared_ptr<Transfer> transfer);
-void enqueue_action(Lock &lock, Stream *stream, std::function<void()> action);
+Position enqueue_action(Lock &lock, Stream *stream, std::function<void()> action, std::function<bool()> is_ready = {});
 void enqueue_kernel(Lock &lock, Stream *stream, Launch launch);
 void drain(Lock &lock, Stream *stream, int timeout_ms = -1);
+
+// queues.cpp
+void enqueue_get_next(Lock &lock, Stream *stream, const std::string &name, const Tensors &tensors);
 
 // hccl.cpp
 size_t count_communicators();

@@ -347,6 +347,12 @@ static std::string encode_operands(int count, Handle **descriptions, Buffer **bu
   return "[" + json + "]";
 }
 
+static std::string get_channel_name(const Attributes *attributes) {
+  if (!attributes || !attributes->count("channel_name")) throw Error{INVALID_OPERAND, "channel_name is missing"};
+  const std::string &quoted = attributes->at("channel_name");
+  return quoted.substr(1, quoted.size() - 2);
+}
+
 API int aclopCompileAndExecute(const char *type, int input_count, Handle **inputs, Buffer **input_buffers,
                                int output_count, Handle **outputs, Buffer **output_buffers,
                                const Attributes *attributes, int, int, const char *, Stream *stream) {
@@ -354,6 +360,8 @@ API int aclopCompileAndExecute(const char *type, int input_count, Handle **input
     Tensors tensors;
     std::string call = encode(type) + ",[" + encode_operands(input_count, inputs, input_buffers, tensors);
     call += "," + encode_operands(output_count, outputs, output_buffers, tensors) + "],{";
+    if (!strcmp(type, "InitData")) return;  // the host has created the channel
+    if (!strcmp(type, "GetNext")) return enqueue_get_next(lock, stream, get_channel_name(attributes), tensors);
     for (const auto &[name, json] : attributes ? *attributes : Attributes()) {
       call += (call.back() == '{' ? "\"" : ",\"") + name + "\":" + json;
     }

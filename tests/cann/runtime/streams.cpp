@@ -25,13 +25,14 @@ struct Callback {
   bool is_done = false;
 };
 
-// One of the members is set.
+// One of the first five members is set.
 struct Task {
   std::optional<Launch> kernel;
   std::function<void()> action;
   Position dependency;
   std::shared_ptr<Callback> callback;
   std::shared_ptr<Transfer> transfer;
+  std::function<bool()> is_ready;  // if set, the action waits for it
   std::optional<Clock::time_point> blocked_at;  // when it began to wait for its dependency
 };
 
@@ -88,7 +89,7 @@ static bool is_dropped(Position position) {
   return std::ranges::any_of(position.stream->dropped, contains);
 }
 
-static bool is_reached(Position position) {
+bool is_reached(Position position) {
   return !position.stream || (position.stream->done >= position.count && !is_dropped(position));
 }
 
@@ -150,6 +151,7 @@ static bool advance(Lock &lock, Position end) {
   if (task.callback) return advance_callback(lock, end.stream, task.callback);
   if (!is_reached(task.dependency)) return advance_dependency(lock, task);
   if (task.transfer && !task.transfer->try_finish()) return false;
+  if (task.is_ready && !task.is_ready()) return false;
   if (task.action) task.action();
   finish_tasks(end.stream, 1);
   return true;
@@ -202,7 +204,7 @@ static void run_until(Lock &lock, Position end, Clock::time_point deadline = Clo
   }
 }
 
-static Clock::time_point get_deadline(int timeout_ms) {
+Clock::time_point get_deadline(int timeout_ms) {
   return timeout_ms < 0 ? Clock::time_point::max() : Clock::now() + milliseconds(timeout_ms);
 }
 
@@ -219,8 +221,8 @@ static Position enqueue(Lock &lock, Stream *stream, Task task) {
   return stream->get_end();
 }
 
-void enqueue_action(Lock &lock, Stream *stream, std::function<void()> action) {
-  enqueue(lock, stream, {.action = std::move(action)});
+Position enqueue_action(Lock &lock, Stream *stream, std::function<void()> action, std::function<bool()> is_ready) {
+  return enqueue(lock, stream, {.action = std::move(action), .is_ready = std::move(is_ready)});
 }
 
 void enqueue_kernel(Lock &lock, Stream *stream, Launch launch) { enqueue(lock, stream, {.kernel = std::move(launch)}); }
@@ -435,26 +437,6 @@ API int aclrtProcessReport(int32_t timeout_ms) {
     }
   });
   return status != OK || has_run ? status : REPORT_TIMEOUT;
-}
-
-// MindSpore's threads for Print and summary operators read these channels. No emulated kernel writes to them.
-API void *acltdtCreateChannelWithCapacity(uint32_t, const char *, size_t) { return new char; }
-
-API void *acltdtCreateDataset() { return new char; }
-
-API int acltdtDestroyDataset(char *dataset) {
-  delete dataset;
-  return OK;
-}
-
-API int acltdtQueryChannelSize(void *, size_t *size) {
-  *size = 0;
-  return OK;
-}
-
-API int acltdtReceiveTensor(void *, void *, int32_t timeout_ms) {
-  std::this_thread::sleep_for(milliseconds(timeout_ms < 0 ? 100 : std::min(timeout_ms, 100)));
-  return QUEUE_EMPTY;
 }
 
 }  // namespace cann
