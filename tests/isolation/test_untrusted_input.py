@@ -4,7 +4,6 @@ import io
 import json
 import socket
 import time
-import tracemalloc
 import zipfile
 from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.allocations import allocating_less_than
 from tests.support.checkpoint_files import why_broken
 from workers.common.errors import CorruptFile, StorageRefused, WireError
 from workers.common.jobfolder import bundle
@@ -154,14 +154,10 @@ def apply_edits(data, edits):
 
 @contextmanager
 def bounded():
-    tracemalloc.start()
     began = time.thread_time()
-    try:
+    with allocating_less_than(20 << 20):
         yield
-        assert tracemalloc.get_traced_memory()[1] < 20 << 20
-        assert time.thread_time() - began < 2
-    finally:
-        tracemalloc.stop()
+    assert time.thread_time() - began < 2
 
 
 def relay(frame):

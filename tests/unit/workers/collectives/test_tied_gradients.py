@@ -1,6 +1,5 @@
 """Gradients of tied weights are summed in use order, wherever the uses are."""
 
-import tracemalloc
 from dataclasses import replace
 from functools import reduce
 from unittest.mock import Mock
@@ -9,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.unit.workers.collectives.test_collectives import members, together
 from workers.collectives.group import Outgoing
 from workers.collectives.tied import TiedWeight, sum_tied_gradients, sum_tied_weight
@@ -126,9 +126,5 @@ def test_uses_of_different_sizes_are_refused():
 
 def test_extra_memory_is_bounded_by_the_chunk_size():
     gradients = [allocate((0, 2), stage, size=500_000) for stage in range(4)]
-    tracemalloc.start()
-    try:
+    with allocating_less_than(gradients[0][1].nbytes / 2):
         assert run_pipeline((0, 2), gradients) == [None] * 4
-        assert tracemalloc.get_traced_memory()[1] < gradients[0][1].nbytes / 2
-    finally:
-        tracemalloc.stop()

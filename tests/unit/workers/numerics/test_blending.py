@@ -1,7 +1,6 @@
 """The order of a stream: the permutation of each source, and the blend, compared with a brute-force reference."""
 
 import hashlib
-import tracemalloc
 from collections import Counter
 from fractions import Fraction
 from itertools import permutations
@@ -10,6 +9,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.support.messages import has_code, pattern
 from tests.support.selection.sampling import draw_seeds
 from workers.common.errors import ProgramError
@@ -168,15 +168,12 @@ def test_rounded_quotas_are_close_and_reproduce_themselves(weights):
 
 
 def test_a_far_position_takes_no_more_memory():
-    tracemalloc.start()
-    blend = Blend({0: {"a": 7, "b": 3}, 10**11: {"a": 1, "b": 1}})
-    name, draw = blend.locate(10**12)
-    row = Permutation(10**12, 0, name, 0)[draw]
-    peak = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
+    with allocating_less_than(100_000):
+        blend = Blend({0: {"a": 7, "b": 3}, 10**11: {"a": 1, "b": 1}})
+        name, draw = blend.locate(10**12)
+        row = Permutation(10**12, 0, name, 0)[draw]
     assert (name, draw) == ("a", 7 * 10**10 + 45 * 10**10)
     assert 0 <= row < 10**12
-    assert peak < 100_000
 
 
 def test_the_plan_gives_each_sources_samples_share_and_repetitions():

@@ -1,11 +1,11 @@
 """The squared norm of a gradient."""
 
 import math
-import tracemalloc
 
 import numpy as np
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import CHUNK, GradientHasher
 from workers.numerics.flat_buffer import lay_out
@@ -29,11 +29,8 @@ def test_square_sum_has_the_bits_of_one_float64_sum_in_bounded_memory(gradient):
     blocks = gradient[1 : 1 + 100 * BLOCK].reshape(-1, BLOCK)
     for values in (*blocks, gradient[::2], gradient[:BLOCK].astype(np.float16)):
         assert square_sum(values) == sum_in_numpy(values)
-    tracemalloc.start()
-    square_sum(gradient)
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert peak < gradient.nbytes / 4
+    with allocating_less_than(gradient.nbytes / 4):
+        square_sum(gradient)
 
 
 @pytest.mark.parametrize("value", [3e38, math.inf, -math.inf, math.nan])

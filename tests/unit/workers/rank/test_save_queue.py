@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.fakes.flaky_store import store  # noqa: F401
 from tests.unit.workers.common.storage.test_outages import assert_equal
-from tests.unit.workers.common.storage.test_streaming import allocating_at_most, load, make_state
+from tests.support.allocations import allocating_less_than
+from tests.unit.workers.common.storage.test_streaming import load, make_state
 from workers.common.errors import LossNotFinite
 from workers.common.storage.checkpoints.checkpoint import Save, Saver
 from workers.common.storage.checkpoints.copies import Copier
@@ -38,7 +39,7 @@ def test_large_copies_stay_out_of_memory_and_share_unchanged_frozen_weights(stor
     state = make_state("abcd")
     copier = Copier()
     descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
-    with allocating_at_most(state["a"].nbytes):
+    with allocating_less_than(state["a"].nbytes):
         first = copier.copy(state, "ab", [])
     state["b"] += 1
     state["c"] += 1

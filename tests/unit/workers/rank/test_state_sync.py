@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.collectives.test_collectives import LAYOUT, Rank, members, together
-from tests.unit.workers.common.storage.test_streaming import allocating_at_most
+from tests.support.allocations import allocating_less_than
 from workers.collectives.group import Group
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
@@ -100,7 +100,7 @@ def test_the_hash_streams_remote_weights_in_bounded_memory(monkeypatch):
         tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
         return weights_sha256(state, group, tree, Header(0, 0, 1, False, b"", ()), 2)
 
-    with members(2) as ranks, allocating_at_most(whole["a"].nbytes // 2):
+    with members(2) as ranks, allocating_less_than(whole["a"].nbytes // 2):
         found = together(ranks, act)
     assert found == [sha256_of(whole, whole.keys())] * 2
 

@@ -7,11 +7,11 @@ import io
 import json
 import lzma
 import struct
-import tracemalloc
 
 import pyarrow
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.support.messages import pattern
 from tests.unit.workers.text.conftest import read_records
 from workers.common.errors import ProgramError
@@ -162,9 +162,5 @@ def test_errors_name_the_file_and_line(tmp_path, name, content, code, line):
 
 def test_a_json_array_on_one_line_is_streamed(tmp_path):
     (path := tmp_path / "a.json").write_text(json.dumps([{"text": "a" * 5000}] * 2000))
-    tracemalloc.start()
-    try:
+    with allocating_less_than(path.stat().st_size / 10):
         assert sum(1 for _ in read_records([path])) == 2000
-        assert tracemalloc.get_traced_memory()[1] < path.stat().st_size / 10
-    finally:
-        tracemalloc.stop()

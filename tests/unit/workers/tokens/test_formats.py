@@ -7,12 +7,12 @@ import os
 import pickle
 import shutil
 import struct
-import tracemalloc
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.support.datasets.token_sources import read_catalog
 from tests.unit.workers.tokens.corpora import (
     END,
@@ -194,14 +194,10 @@ def test_files_above_4_gib_are_read_and_searched_in_constant_memory(tmp_path):
         for sample in (110_000_000, 290_000_000):
             file.seek(sample * 20)
             file.write(np.arange(sample // 10**7, sample // 10**7 + 11, dtype="<u2"))
-    tracemalloc.start()
-    try:
+    with allocating_less_than(600_000):  # the index has 2 MB
         train = load(tmp_path, length=10).train
         assert [train[sample][2][-1] for sample in (110_000_000, 290_000_000)] == [21, 39]
         assert train.name_sample(290_000_000).endswith("document 96666")
-        assert tracemalloc.get_traced_memory()[1] < 600_000  # the index has 2 MB
-    finally:
-        tracemalloc.stop()
 
 
 @pytest.fixture

@@ -1,13 +1,13 @@
 """Reading block-scaled FP8 weights, compared with transformers (tests/numerics/finetune/generate_fp8.py)."""
 
 import json
-import tracemalloc
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from safetensors import deserialize
 
+from tests.support.allocations import allocating_less_than
 from tests.support.datasets.tiny_chat_model import VOCABULARY, WIDTH, write_model
 from tests.support.messages import pattern
 from tests.unit.workers.weights.test_adapters import EMBEDDING, FIXTURES, extend, read_tensor
@@ -78,12 +78,9 @@ def test_whole_and_sliced_tensors_equal_those_of_transformers(tmp_path, monkeypa
 def test_memory_is_bounded(tmp_path):
     out = np.zeros((1024, 4096), np.float32)
     write_shards(tmp_path, fill_matrix("a", out.shape, (128, 128), 3), weight_block_size=[128, 128])
-    tracemalloc.start()
-    index_weights([tmp_path])["a"].read_into(out)
-    peak = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
+    with allocating_less_than(2 * tensors.BUFFER_BYTES):
+        index_weights([tmp_path])["a"].read_into(out)
     assert (out == 3).all()
-    assert peak < 2 * tensors.BUFFER_BYTES
 
 
 @pytest.mark.parametrize(

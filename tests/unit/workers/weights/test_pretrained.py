@@ -2,12 +2,12 @@
 
 import errno
 import json
-import tracemalloc
 
 import numpy as np
 import pytest
 from safetensors.numpy import save, save_file
 
+from tests.support.allocations import allocating_less_than
 from tests.support.messages import pattern
 from workers.common.errors import ProgramError
 from workers.weights.pretrained import tensors
@@ -32,12 +32,9 @@ def test_slices_along_each_axis(tmp_path, monkeypatch, buffer):
 def test_memory_is_bounded(tmp_path):
     out = np.zeros((2, tensors.BUFFER_BYTES), np.float32)
     save_file({"a": out + 1}, tmp_path / "a.safetensors")
-    tracemalloc.start()
-    index_weights([tmp_path])["a"].read_into(out)
-    peak = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
+    with allocating_less_than(2 * tensors.BUFFER_BYTES):
+        index_weights([tmp_path])["a"].read_into(out)
     assert out.all()
-    assert peak < 2 * tensors.BUFFER_BYTES
 
 
 def test_index_selects_the_shards(tmp_path):

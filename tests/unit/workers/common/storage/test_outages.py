@@ -15,7 +15,8 @@ from service.settings import ROOT
 from tests.support.eventually import eventually
 from tests.support.fakes.flaky_store import store  # noqa: F401
 from tests.support.messages import has_code
-from tests.unit.workers.common.storage.test_streaming import allocating_at_most, begin, flip_last_bit, load, make_state
+from tests.support.allocations import allocating_less_than
+from tests.unit.workers.common.storage.test_streaming import begin, flip_last_bit, load, make_state
 from tests.unit.workers.script import test_script_training as scripts
 from tests.unit.workers.script.test_scripts import among
 from workers.common.errors import StorageUnavailable
@@ -42,7 +43,7 @@ def test_training_continues_through_an_outage_without_a_copy_in_memory(store):
     warnings = []
     store.is_down = True
     saver = Saver(store.client, lambda *_: None, warnings.append)
-    with allocating_at_most(sum(value.nbytes for value in state.values()) // 3):
+    with allocating_less_than(sum(value.nbytes for value in state.values()) // 3):
         begin(store.client, state, saver=saver).fence(iter(range(len(state))).__next__)
     for value in state.values():
         value += 1

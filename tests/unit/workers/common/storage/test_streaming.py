@@ -2,7 +2,6 @@
 
 import hashlib
 import threading
-import tracemalloc
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -10,6 +9,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from tests.support.allocations import allocating_less_than
 from tests.support.eventually import eventually
 from tests.support.messages import has_code, pattern
 from workers.common.errors import LossNotFinite, StorageError
@@ -87,17 +87,6 @@ def fail():
 def assert_fence_blocks(saver):
     with pytest.raises(StopIteration):
         saver.fence(iter(range(10)).__next__)
-
-
-@contextmanager
-def allocating_at_most(size):
-    tracemalloc.start()
-    try:
-        with patch("sys.intern", str):  # pathlib may otherwise resize the large table of interned strings
-            yield
-        assert tracemalloc.get_traced_memory()[1] <= size
-    finally:
-        tracemalloc.stop()
 
 
 def test_the_fence_waits_for_the_data_but_not_for_durability(storage):
@@ -238,7 +227,7 @@ def test_save_restore_and_export_hold_no_whole_tensor(storage, shape, axis, tmp_
     state = {f"w.{offset}": part.copy() for offset, part in zip((0, 13), np.split(whole, [13], axis), strict=True)}
     sliced = {"name": "w", "shape": shape, "axis": axis}
     origins = {f"w.{offset}": {"name": "w", "slice": sliced | {"offset": offset}} for offset in (0, 13)}
-    with allocating_at_most(whole.nbytes / 4):
+    with allocating_less_than(whole.nbytes / 4):
         (saver := begin(storage, state, origins=origins)).fence()
         saver.wait()
         load(storage, select=lambda _: state)

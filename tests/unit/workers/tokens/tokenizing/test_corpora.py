@@ -7,7 +7,6 @@ import io
 import json
 import lzma
 import tarfile
-import tracemalloc
 import zipfile
 
 import numpy as np
@@ -15,6 +14,7 @@ import pyarrow.parquet
 import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 
+from tests.support.allocations import allocating_less_than
 from tests.support.messages import pattern
 from tests.unit.workers.tokens.tokenizing.conftest import TEXTS, format_lines
 from tests.unit.workers.tokens.tokenizing.local import read_documents, read_tree
@@ -224,12 +224,8 @@ def test_skipping_takes_bounded_memory_and_shows_progress(create_job, monkeypatc
     end = {"a.jsonl": '"}', "a.csv": '"', "a.txt": ""}[name]
     job = create_job({name: start + huge + end}, split_text="line", skip_bad_records=True, part_size=1 << 30)
     entered = set()
-    tracemalloc.start()
-    try:
+    with allocating_less_than(len(huge) / 2):
         assert job.run(enter=lambda *activity: entered.add(activity))["skipped_records"] == 1
-        assert tracemalloc.get_traced_memory()[1] < len(huge) / 2
-    finally:
-        tracemalloc.stop()
     assert len(entered) > 100
 
 

@@ -7,11 +7,11 @@ import json
 import lzma
 import os
 import re
-import tracemalloc
 
 import pyarrow.parquet
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.support.messages import pattern
 from tests.unit.workers.tokens.tokenizing import fixtures
 from tests.unit.workers.tokens.tokenizing.conftest import TEXTS, format_lines
@@ -123,12 +123,8 @@ def test_memory_does_not_grow_with_a_file(create_job, monkeypatch, name):
     monkeypatch.setattr("workers.text.tokenizer.Tokenizer.encode_batch", lambda self, texts: [[5] * 99 for _ in texts])
     line = "word " * 1000 + "\n"
     job = create_job({name: gzip.compress((line if "txt" in name else format_lines([line])).encode() * 4000, 1)})
-    tracemalloc.start()
-    try:
+    with allocating_less_than(len(line) * 4000 / 3):
         assert job.run()["tokens"] > 390_000
-        assert tracemalloc.get_traced_memory()[1] < len(line) * 4000 / 3
-    finally:
-        tracemalloc.stop()
 
 
 def test_special_token_strings_are_text_unless_parsed(tmp_path, create_job, library):
