@@ -187,7 +187,7 @@ class Job:
         with self.launch(point) as (ranks, members):
             gate = self.gate
             eventually(lambda: gate.exists() or any(each.has_exited() for each in ranks), TIMEOUT_SECONDS)
-            assert gate.exists() == bool(fault), self.log.read_text()
+            assert gate.exists() == bool(fault), self._explain(ranks, list_crashes(ranks))
             if fault in ("pause", "sigterm"):
                 self._stop(ranks, Plan(self.name, self.generation + 1, 1, members, "", None, is_closing=True), fault)
                 gate.rmdir()
@@ -202,8 +202,12 @@ class Job:
         self.notes = [record.name for record in ranks[0].records if record.kind == "note"]
         assert self.report.state == {"": "finished", "kill": "training"}.get(fault, "stopped") or (
             fault == "pause" and self.report.state == "finished"
-        ), "\n".join([*crashes, self.log.read_text()])
+        ), self._explain(ranks, crashes)
         return self
+
+    def _explain(self, ranks, crashes):
+        failures = [each.report.failure.summary for each in ranks if each.report.failure]
+        return "\n".join([*crashes, *failures, self.log.read_text()])
 
     def run_to_restart(self):
         """Run an attempt that asks for a new generation, and return the reason."""
