@@ -49,7 +49,7 @@ SERVICE_ROWS = (
     ),
     Row(
         name="loop-recovery",
-        title="Own loop, recovery after 100,000 steps",
+        title="Custom loop, recovery after 100,000 steps",
         unit="s",
         measurement="own_loop",
         goal=30,
@@ -57,7 +57,7 @@ SERVICE_ROWS = (
     ),
     Row(
         name="loop-step",
-        title="Own loop, recorded step",
+        title="Custom loop, recorded step",
         unit="ms",
         measurement="own_loop",
         goal=Ratio(1.03),
