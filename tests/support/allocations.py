@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 @contextmanager
 def allocating_less_than(size):
-    """pathlib interns each name. That can resize the table of interned strings, which has 15 MB late in a test run."""
+    """Pathlib interns each name. That can resize the table of interned strings, which has 15 MB late in a test run."""
     with patch("sys.intern", str):
         tracemalloc.start()
         try:

@@ -189,7 +189,7 @@ def _handle_plan(newer: Plan, attempt: Attempt, training: Training, loop: OwnLoo
         return
     if training.is_under_way or attempt.handles_notice():
         return
-    if not attempt.storage.is_remote and not loop.is_under_way:
+    if not attempt.storage.is_remote and not loop.coordinator.is_under_way:
         loop.forget_try()
         attempt.prepare_stop()
         _exit_stopped(newer, attempt)
@@ -198,7 +198,7 @@ def _handle_plan(newer: Plan, attempt: Attempt, training: Training, loop: OwnLoo
 
 def _stop_later(newer: Plan, attempt: Attempt, training: Training, loop: OwnLoop) -> None:
     """Let an own loop stop with a checkpoint if it still makes steps. Otherwise upload the files, and exit."""
-    loop.wait_while_stepping()
+    loop.coordinator.wait_while_stepping()
     if training.is_under_way or attempt.handles_notice():
         return
     loop.forget_try()
@@ -229,12 +229,12 @@ def _report_end(
         upload.start()
         upload.join(FAILURE_UPLOAD_SECONDS)
         return _fail(attempt.channel, failure)
-    loop.finish()
+    loop.coordinator.finish()
     weights, checkpoint = training.finish()
     end_script()
     release_checkpoints(attempt)
     mark_ended(attempt)  # first, because the final save waits for the other ranks' scripts
-    weights, checkpoint = loop.save_final() or (weights, checkpoint)
+    weights, checkpoint = loop.coordinator.save_final() or (weights, checkpoint)
     result = await_completion(attempt, weights, checkpoint)
     attempt.channel.update_report(state="finished", result=result)
     return 0

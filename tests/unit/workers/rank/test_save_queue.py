@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from tests.support.allocations import allocating_less_than
 from tests.support.fakes.flaky_store import store  # noqa: F401
 from tests.unit.workers.common.storage.test_outages import assert_equal
-from tests.support.allocations import allocating_less_than
 from tests.unit.workers.common.storage.test_streaming import load, make_state
 from workers.common.errors import LossNotFinite
 from workers.common.storage.checkpoints.checkpoint import Save, Saver

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from tests.unit.workers.collectives.test_collectives import LAYOUT, Rank, members, together
 from tests.support.allocations import allocating_less_than
+from tests.unit.workers.collectives.test_collectives import LAYOUT, Rank, members, together
 from workers.collectives.group import Group
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from service.settings import ROOT
+from tests.support.allocations import allocating_less_than
 from tests.support.eventually import eventually
 from tests.support.fakes.flaky_store import store  # noqa: F401
 from tests.support.messages import has_code
-from tests.support.allocations import allocating_less_than
 from tests.unit.workers.common.storage.test_streaming import begin, flip_last_bit, load, make_state
 from tests.unit.workers.script import test_script_training as scripts
 from tests.unit.workers.script.test_scripts import among

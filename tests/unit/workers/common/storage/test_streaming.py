@@ -2,8 +2,6 @@
 
 import hashlib
 import threading
-from contextlib import contextmanager
-from unittest.mock import patch
 
 import numpy as np
 import pytest
