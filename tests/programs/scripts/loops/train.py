@@ -194,10 +194,11 @@ def folds():
         global x, total
         net, optimizer = build()
         step = make_step(net, optimizer)
+        flatten = nn.Flatten()  # a fast-forward never calls those of the later folds
         for epoch in range(2 * fold, 2 * fold + 2):
             for index, (x, y) in enumerate(dataset):
                 point(f"step-{epoch * 3 + index}")
-                total = step(x, y) + (total if epoch else 0)
+                total = step(flatten(x), y) + (total if epoch else 0)
         return net
 
     report(*[train_fold(fold) for fold in range(EPOCHS // 2)], total=float(total))

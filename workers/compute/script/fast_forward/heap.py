@@ -8,6 +8,7 @@ import collections
 import functools
 import gc
 import inspect
+import json
 import operator
 import random
 import sys
@@ -278,7 +279,9 @@ def _list_cell_members(cell: nn.Cell) -> Children:
     for name, value in vars(cell).copy().items():
         if name in CONTENTS and value:
             yield from value.items()
-        elif name in (*HOOKS, "training") or not (name in internal or name.startswith("__")):
+        elif name in HOOKS:
+            yield name, value or None  # a cell's first call, which a fast-forward may skip, creates the empty tables
+        elif name == "training" or not (name in internal or name.startswith("__")):
             yield name, value
     yield "__class__", type(cell)
 
@@ -331,12 +334,14 @@ def _find_position(iterator: Any) -> object:
     return None
 
 
-def _read_generator(generator: Any) -> Any:
+def _read_generator(generator: Any) -> str | None:
+    """Return the state as one value. In a temporary container, it would have another owner in each walk."""
     if isinstance(generator, random.SystemRandom) or any(generator is each for each in GLOBAL_RNGS.values()):
         return None
     if isinstance(generator, random.Random):
         return repr(generator.getstate())
-    return generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.get_state()
+    state = generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.get_state()
+    return json.dumps(state, default=lambda array: array.tolist())
 
 
 def _select_entries(entries: Any) -> Children:
