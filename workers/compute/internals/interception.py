@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from mindspore import Parameter, Tensor, grad, nn, set_seed
-from mindspore.dataset.engine.iterators import Iterator
+from mindspore.dataset.engine import iterators
 from mindspore.ops.composite import base
 
 from workers.compute.internals.graph_cache import TRACING_MODULES, get_jit_executor
@@ -90,10 +90,19 @@ def intercept_reads(undo: ExitStack, read_value: Hook, read_array: Hook) -> None
             intercept(undo, Tensor, name, read_array if name in ARRAY_READS else read_value)
 
 
-def intercept_iterators(undo: ExitStack, start: Hook, advance: Hook) -> None:
-    """Intercept the constructor of dataset iterators, and their `__next__`."""
-    intercept(undo, Iterator, "__init__", start)
-    intercept(undo, Iterator, "__next__", advance)
+def intercept_iterators(undo: ExitStack, start: Hook, advance: Hook, note: Callable[[Tensor, Any], None]) -> None:
+    """Intercept the constructor of dataset iterators, and their `__next__`. `note` gets a tensor and its array."""
+
+    def convert(run: Hook, column: Any, /, *args: Any, **kwargs: Any) -> Any:
+        converted = run(column, *args, **kwargs)
+        if isinstance(converted, Tensor) and not column.type().is_python():
+            note(converted, column.as_array())
+        return converted
+
+    intercept(undo, iterators.Iterator, "__init__", start)
+    intercept(undo, iterators.Iterator, "__next__", advance)
+    if hasattr(iterators, "_transform_md_to_tensor"):
+        intercept(undo, iterators, "_transform_md_to_tensor", convert)
 
 
 def leave_unstarted(iterator: Any, data: Any) -> None:
@@ -143,6 +152,6 @@ def probe_interception() -> bool:
         intercept_calls(undo, note("cell"), note("function"), note("gradient"))
         intercept_reads(undo, note("value"), note("array"))
         float(grad(cell)(Tensor([[1.0]])))
-    names = Iterator.get_col_names.__code__.co_names
+    names = iterators.Iterator.get_col_names.__code__.co_names
     has_attributes = {"_col_names", "_Iterator__ori_dataset"} <= set(names) and isinstance(get_operator_seeds(), dict)
     return has_attributes and was_first and not is_first_call(cell) and {"gradient", "cell", "value"} <= set(seen)

@@ -6,8 +6,8 @@ object. The last one of each dataset is read too: its digests show whether skipp
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Any
@@ -76,10 +76,12 @@ class Batches:
         self._needed: set[int] = set()
         self._changing = set(saved.changing)
         self._changed_objects: set[int] = set()
+        self._arrays: dict[int, tuple[ms.Tensor, Any]] | None = None
+        """While a batch is being read, its tensors and their values, by id."""
 
     def install(self, undo: ExitStack) -> None:
         """Intercept the iterators until `undo` is closed."""
-        intercept_iterators(undo, self._start, self._advance)
+        intercept_iterators(undo, self._start, self._advance, self._note_array)
         undo.callback(self._passes.clear)
 
     def list_shared(self) -> frozenset[str]:
@@ -184,25 +186,37 @@ class Batches:
             self._needed.add(current.number)
             tape.has_effect |= get_ident() == tape.thread
             return advance(iterator)
-        batch = None
         with tape.muted():
             # The first request launches the pipeline, so any draw since the iterator's creation is the script's.
             generators = read_generators() if current.baseline is not None and not current.batches else {}
-            if not current.is_skipped:
-                with suppress(StopIteration):
-                    batch = advance(iterator)
+            batch, digest = (None, None) if current.is_skipped else self._read_batch(advance, iterator)
             if generators:
                 current.shared = frozenset(select_changed(generators).keys() & GLOBAL_RNGS.keys())
             current.batches += 1
             current.is_running = batch is not None
-            batch = self._play(current, batch) if tape.is_playing else self._record(current, batch)
+            batch = (self._play if tape.is_playing else self._record)(current, batch, digest)
             if batch is None:
                 current.epochs -= bool(current.epochs)
                 self._detect_changes(current)
                 raise StopIteration
         return batch
 
-    def _record(self, current: _Pass, batch: Any) -> Any:
+    def _read_batch(self, advance: Callable[[Any], Any], iterator: Any) -> tuple[Any, int | None]:
+        """Return the next batch and its digest, or None for both at the end of an epoch."""
+        self._arrays = {}
+        try:
+            batch = advance(iterator)
+            return batch, _digest_batch(batch, self._arrays)
+        except StopIteration:
+            return None, None
+        finally:
+            self._arrays = None
+
+    def _note_array(self, tensor: ms.Tensor, array: Any) -> None:
+        if get_ident() == self._tape.thread and self._arrays is not None:
+            self._arrays[id(tensor)] = tensor, array
+
+    def _record(self, current: _Pass, batch: Any, digest: int | None) -> Any:
         tape = self._tape
         if batch is None:
             tape.append(("batch", None, None, read_generators(self.list_exposed()) if current.stages else {}))
@@ -213,10 +227,10 @@ class Batches:
             current.last_batch = None if current.is_seeded else batch
         if not current.is_seeded and not tape.randomness:
             tape.randomness = compact("heard_resume_unseeded_dataset")
-        tape.append(("batch", form, _digest_batch(batch), None))
+        tape.append(("batch", form, digest, None))
         return batch
 
-    def _play(self, current: _Pass, batch: Any) -> Any:
+    def _play(self, current: _Pass, batch: Any, found: int | None) -> Any:
         _, form, digest, generators = self._tape.take("batch")
         current.is_running = digest is not None
         if current.is_skipped:
@@ -224,7 +238,7 @@ class Batches:
             return self._tape.make_zeros(form) if current.is_running else None
         if form is None and current.is_running:  # the next restart must read it too
             self._needed.add(current.number)
-        if digest == (None if batch is None else _digest_batch(batch)):
+        if digest == found:
             return batch
         if current.is_seeded or (batch is None) != (digest is None):
             self._tape.distrust(compact("heard_resume_other_batch"))
@@ -254,9 +268,10 @@ def _list_stages(nodes: list[ds.Dataset]) -> list[Any]:
     return stages
 
 
-def _digest_batch(item: Any) -> int:
+def _digest_batch(item: Any, arrays: Mapping[int, tuple[ms.Tensor, Any]]) -> int:
     if isinstance(item, dict | list | tuple):
-        return hash(tuple(map(_digest_batch, item.values() if isinstance(item, dict) else item))) & 0xFFFFFFFF
-    if isinstance(item, ms.Tensor):  # a pipeline's tensors are in host memory
-        item = item.asnumpy()
+        parts = item.values() if isinstance(item, dict) else item
+        return hash(tuple(_digest_batch(part, arrays) for part in parts)) & 0xFFFFFFFF
+    if isinstance(item, ms.Tensor):  # `asnumpy` waits for all queued operators, even for a tensor in host memory
+        item = arrays[id(item)][1] if id(item) in arrays else item.asnumpy()
     return digest_array(item, SAMPLED_ELEMENTS) if isinstance(item, np.ndarray) else 0
