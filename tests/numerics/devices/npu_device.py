@@ -111,3 +111,14 @@ def train_with_adamw(weights, steps, rates, decay, *, is_broken=False):
         with record() as trace:
             optimizer(tuple(upload_scaled(gradients, np.float32(0.5))))
     return read_tensors(parameters), selector.numeric_class["adamw"], dict(trace.kernels), trace.synchronizations
+
+
+@ms.jit
+def double_or_decrement(x):
+    y = x + 1
+    y = y * 2 if x.sum() > 0 else y - 3
+    return y * y
+
+
+def run_both_branches():
+    return [float(double_or_decrement(Tensor([value], ms.float32))) for value in (1, -1)]

@@ -51,6 +51,7 @@ def hardware(monkeypatch):
     monkeypatch.setattr(interface, "set_thread_count", Mock())
     monkeypatch.setattr(host_cpu, "pin_thread_pools", lambda threads: "pinned")
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
+    monkeypatch.setenv("MS_DEV_RUNTIME_CONF", "")
     return state
 
 

@@ -51,6 +51,10 @@ def test_contract(started):
     }
 
 
+def test_a_graph_may_branch_on_a_tensor_with_one_thread(rank):
+    assert rank.call(npu_device.run_both_branches) == [16, 9]
+
+
 def test_small_uploads_do_not_wait(rank):
     values, waits = rank.call(npu_device.upload_from_one_array, 20, SMALL)
     assert values == [*range(20)]

@@ -39,8 +39,8 @@ COPY_BYTES = 64 << 20
 MAX_ERROR_CHARACTERS = 300
 RNG_DIGEST = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
 """The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
-UNSUPPORTED_ERRORS = "Unsupported op [", "operator needs to be supplemented with an adapter", "contains ConditionSwitch"
-"""MindSpore's messages for a missing kernel on CPU and NPU, and for a gradient whose branches it cannot compile."""
+UNSUPPORTED_ERRORS = "Unsupported op [", "operator needs to be supplemented with an adapter"
+"""MindSpore's messages for a missing kernel on CPU and NPU."""
 NO_KERNEL = "skipped: MindSpore has no kernel for this device"
 Digests = tuple[str, str]
 

@@ -28,6 +28,8 @@ from workers.common.wire.devices import DeviceKind, npu_lacks_bf16, read_cann_ve
 from workers.compute.device.interface import Accelerator
 from workers.compute.internals.runtime import read_plugin_error
 
+RUNTIME_OPTIONS = "MS_DEV_RUNTIME_CONF"
+
 
 class Ascend(Accelerator):
     """An Ascend NPU."""
@@ -45,6 +47,14 @@ class Ascend(Accelerator):
         if count == 0:
             raise ProgramError(Reason.of("refused_no_npu"))
         return count
+
+    def configure(self, threads: int, *, pins_threads: bool = True) -> dict[str, str]:
+        """See Accelerator.configure."""
+        # MindSpore inlines a graph's branches, and then cannot run them with one dispatch thread.
+        options = os.environ.get(RUNTIME_OPTIONS, "")
+        if threads == 1 and "switch_inline" not in options:
+            os.environ[RUNTIME_OPTIONS] = ",".join(filter(None, [options, "switch_inline:False"]))
+        return super().configure(threads, pins_threads=pins_threads)
 
     def enable_determinism(self) -> dict[str, str]:
         """Enable deterministic kernels and kernel-by-kernel execution, and return the CANN version."""
