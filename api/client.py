@@ -22,7 +22,7 @@ from workers.common.jobfolder.packing import Selection, select_files
 from workers.common.messages.reason import Reason
 
 from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, drop_none, is_transient, quote_segment
-from .finetune_options import FILE_OPTIONS, name_inputs
+from .finetune_options import FILE_OPTIONS, name_inputs, select_inputs
 from .model_folder import fill_folder, locate_model
 from .pretrain_options import locate_sources, locate_validation_files, read_config_file, read_mixture
 
@@ -366,21 +366,28 @@ class Client(
     ) -> Json:
         """Upload data files and submit a fine-tuning job. Returns its `id`, `spec`, `warnings` and a `preview`.
 
+        `data` has files, dataset folders, or hub ids as strings.
         `options` are those of `muster finetune`, such as `lora=8` or `device="npu"`. With `dry_run`, no job is created,
         and any reward functions are tested in a child process: see `preview["reward_test"]`.
         """
-        paths, names = name_inputs(data, options)
+        inputs = select_inputs(data, options)
+        paths = inputs.paths
+        names = inputs.options
         body = options | names | locate_models(model, options.get("adapter")) | locate_teacher(options)
         if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
             # A dry run with the local paths checks the model and the options before a long upload.
             local_paths: Json = {"data": list(map(str, paths.values()))}
-            local_paths |= {option: str(paths[name]) for option, name in names.items() if option in FILE_OPTIONS}
+            local_paths |= {
+                option: str(paths.get(name, f"/{name}")) for option, name in names.items() if option in FILE_OPTIONS
+            }
             if "reward" in names:
                 local_paths |= {"reward": locate_rewards(options["reward"], Path.cwd())}
                 local_paths["overrides"] = [each for each in body.get("overrides", ()) if REWARD_FOLDER not in each]
             self._call("POST", "/v1/finetune", json=body | local_paths, params={"dry_run": True})
-        body["data"] = self.upload_data(paths, progress)
+        body["data"] = inputs.format_data(self.upload_data(paths, progress))
         submission: Json = self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
+        submission["warnings"] += inputs.notes
+        submission.get("warnings_parts", []).extend(note.parts for note in inputs.notes)
         return try_rewards(submission, paths) if dry_run else submission
 
     def resolve_finetune(self, model: str, **options: Any) -> Json:

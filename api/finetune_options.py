@@ -3,13 +3,21 @@
 The recipe's `Params` declares the program's options. This module adds those that set fields of the job spec.
 """
 
-from collections.abc import Sequence
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from difflib import get_close_matches
+from pathlib import Path, PurePosixPath
 from typing import Annotated, Any
 
+import yaml
+
 from api.reward_files import name_reward_files
+from workers.common.errors import ProgramError
+from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.data_files import name_files
+from workers.common.jobfolder.dataset_layout import CARD_FILES, is_dataset_id, list_folder, open_dataset
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.messages.reason import Reason
 from workers.recipes.finetune import FOLDER
@@ -350,6 +358,86 @@ def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], di
         paths[names[option]] = path
     reward_paths, reward_options = name_reward_files(options)
     return paths | reward_paths, names | reward_options
+
+
+@dataclass(frozen=True)
+class Inputs:
+    """The data of a fine-tuning request, as the client finds it."""
+
+    paths: dict[str, Path]
+    """The files to upload, by name."""
+    options: dict[str, Any]
+    """The options that name a file, a folder or a hub dataset."""
+    training: list[str]
+    """The names of the training files, folders and hub datasets, in order."""
+    notes: list[Reason]
+
+    def format_data(self, digests: dict[str, str]) -> dict[str, str | None]:
+        """Return the request's `data`."""
+        return {**dict.fromkeys(self.training), **digests}
+
+
+def select_inputs(data: Any, options: dict[str, Any]) -> Inputs:
+    """Return the hub ids and the local files, which include only a folder's splits. Raises ValueError."""
+    items = [*data] if isinstance(data, list | tuple) else [data]
+    held_out = options.get("validation_data")
+    local = [item for item in items if not _is_hub_id(item)]
+    is_mapping = isinstance(data, Mapping)
+    paths, names = name_inputs(
+        data if is_mapping else local, options | ({"validation_data": None} if _is_hub_id(held_out) else {})
+    )
+    local_names = iter(paths)
+    training = (
+        [*name_files(data, Path())]
+        if is_mapping
+        else [item if _is_hub_id(item) else next(local_names) for item in items]
+    )
+    for name, count in Counter(training).items():
+        if count > 1 or any(str(parent) in training for parent in PurePosixPath(name).parents):
+            raise ValueError(Reason.of("dataset_repeated", name=name))
+    notes = []
+    files = {}
+    for name, path in paths.items():
+        if not path.is_dir():
+            files[name] = path
+            continue
+        splits = [options.get("split") or "train"] if name in training else [options.get("eval_split")]
+        splits += [options["eval_split"]] if options.get("eval_split") and not held_out else []
+        try:
+            chosen, remarks = _select_members(path, options.get("dataset_config"), splits)
+        except ProgramError as error:
+            raise ValueError(Reason.from_error(error)) from error
+        files |= {f"{name}/{file}": path / file for file in chosen}
+        notes += remarks
+    return Inputs(files, names, training, notes)
+
+
+def _is_hub_id(item: Any) -> bool:
+    """Return whether an argument names a hub dataset, which a Path never does. Raises ValueError for a typo."""
+    if isinstance(item, str) and is_dataset_id(item, Path()):
+        return True
+    if isinstance(item, str | Path) and not os.path.exists(path := Path(item).expanduser()):
+        why = Reason.of("dataset_no_path", name=repr(str(item)))
+        similar = get_close_matches(path.name, os.listdir(path.parent) if path.parent.is_dir() else [], 1, 0.8)
+        raise BundleError(
+            Reason.of("dataset_similar_path", why=why, path=path.with_name(similar[0])) if similar else why
+        )
+    return False
+
+
+def _select_members(folder: Path, config: str | None, splits: list[str | None]) -> tuple[list[str], list[Reason]]:
+    """Return the files from which the job selects the same splits as from the whole folder, and notes."""
+    name = folder.resolve().name
+    dataset = open_dataset(name, list_folder(folder), config, lambda file: (folder / file).read_bytes(), _parse_yaml)
+    chosen = [file for split in splits for file in dataset.list_files(split or dataset.validation_split)]
+    return [*chosen, *(file for file in CARD_FILES if file in dataset.files)], dataset.describe_unused(chosen)
+
+
+def _parse_yaml(text: str) -> Any:
+    try:
+        return yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise ValueError(" ".join(str(error).split())) from error
 
 
 def list_objectives(option: Option) -> list[str]:

@@ -579,6 +579,8 @@ class Context:
 
     def _load_text(self, files: Files, tokenizer: Any, options: Any, validation_files: Files) -> Any:
         is_legacy = self._hooks.inherit_legacy_reading()
+        files, validation_files, options, notes = self._hooks.select_data(self, files, validation_files, options)
+        self._hooks.notes += notes
         data = self._hooks.text_loader.load_for_program(
             self, files, tokenizer, options, validation_files, is_legacy=is_legacy
         )
@@ -587,7 +589,7 @@ class Context:
         return data
 
     def _pack_text(self, files: Files, tokenizer: Any, *, validation_files: Files, **options: Any) -> Any:
-        """Return a `text_dataset` whose options include `pack_length` and `packs_per_step` of `TextOptions`."""
+        """Return a `text_dataset` with any options of `TextOptions`, such as `pack_length` and `split`."""
         return self._load_text(files, tokenizer, self._hooks.text_loader.TextOptions(**options), validation_files)
 
     @property

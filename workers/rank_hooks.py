@@ -61,6 +61,8 @@ class RankHooks:
     """The module of the vocabulary-parallel layers."""
     text_loader: Any = None
     """The module behind `text_dataset` and `records`."""
+    select_data: Callable[..., Any] = field(default=lambda _, files, held_out, options: (files, held_out, options, []))
+    """Resolves the folders, hub ids and splits of `text_dataset` to files."""
     inherit_legacy_reading: Callable[[], bool] = field(default=lambda: False)
     """Returns whether `text_dataset` must give the samples of release 0.6.0."""
     match_tokenizer: Callable[..., Any] = _require_rank

@@ -49,10 +49,11 @@ def _create_parameter(option: Option) -> Parameter:
     flag = _format_flag(option.name)
     if option.kind is bool and option.default is not False:
         flag += f"/--no-{flag[2:]}"
-    checks: Json = {"exists": True, "dir_okay": False} if option.is_file else {}
+    is_file = option.is_file and option.name != "validation_data"  # which may also be a folder or a hub id
+    checks: Json = {"exists": True, "dir_okay": False} if is_file else {}
     declared = typer.Option(flag, *option.aliases, help=format_help(option), rich_help_panel=option.group, **checks)
     kind: Any = option.kind
-    if option.is_file:
+    if is_file:
         kind = Path
     elif option.kind is list:
         kind = list[str]
@@ -116,7 +117,11 @@ def finetune(
         str, typer.Argument(help="Hugging Face model id, or a model or adapter folder that exists on every node")
     ],
     data: Annotated[
-        list[Path], typer.Argument(help="JSON Lines, JSON, CSV, Parquet or text files", exists=True, dir_okay=False)
+        list[str],
+        typer.Argument(
+            help="JSON Lines, JSON, CSV, Parquet or text files, dataset folders, "
+            "or Hugging Face dataset ids as OWNER/NAME"
+        ),
     ],
     *,
     team: Team = None,

@@ -29,6 +29,7 @@ from api.connection import drop_none
 from api.finetune_options import FILE_OPTIONS
 from api.reward_files import locate_rewards
 from api.sdk.sweeps import PREFIX
+from workers.common.jobfolder.dataset_layout import is_dataset_id
 from workers.common.jobfolder.jobfile import as_text
 from workers.common.messages.reason import Json
 
@@ -129,8 +130,10 @@ def _read_sweep(client: Client, path: Path, team: str | None, changes: list[str]
             return sweep | {"job": job}, code
         case None, {"model": str(model), "data": str() | list() as data, **rest}:
             options: Json = {str(name): value for name, value in rest.items()}
-            files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
-            options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
+            files = [_locate_data(str(each), folder) for each in ([data] if isinstance(data, str) else data)]
+            options |= {
+                name: _locate_data(options[name], folder) for name in FILE_OPTIONS if name in options
+            } | drop_none(team=team)
             options |= locate_teacher(options, folder) if isinstance(options.get("teacher"), str) else {}
             options |= {"reward": locate_rewards(options["reward"], folder)} if options.get("reward") else {}
             adapter = options.get("adapter")
@@ -143,7 +146,13 @@ def _read_sweep(client: Client, path: Path, team: str | None, changes: list[str]
     raise ValueError(f"{path}: give either job (a path or a spec), or finetune (with model and data)")
 
 
-def _resolve_finetuning(client: Client, model: str | Path, files: list[Path], options: Json, varied: list[str]) -> Json:
+def _locate_data(name: str, folder: Path) -> str | Path:
+    return name if is_dataset_id(name, folder) else folder / name
+
+
+def _resolve_finetuning(
+    client: Client, model: str | Path, files: list[str | Path], options: Json, varied: list[str]
+) -> Json:
     """Return the dry run of a sweep's job. The default packs on NPUs would not suit every trial's batch or memory."""
     dry_run = client.finetune(model, files, dry_run=True, **options)
     if not (any(map(SIZING_FIELD.match, varied)) and dry_run["spec"]["params"].get("pack_length")):

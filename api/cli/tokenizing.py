@@ -27,7 +27,8 @@ def tokenize(
         list[str],
         typer.Argument(
             metavar="INPUT...",
-            help="JSON Lines, Parquet, CSV or text files, folders or quoted globs, on every node or in S3; "
+            help="JSON Lines, Parquet, CSV or text files, folders or quoted globs, on every node or in S3, "
+            "or Hugging Face dataset ids as OWNER/NAME; "
             "gzip, Zstandard, xz and bzip2 are decompressed",
         ),
     ],
@@ -37,6 +38,16 @@ def tokenize(
         str, typer.Option("--output", "-o", help="new or empty folder that all nodes share, or an s3:// URL")
     ],
     revision: Annotated[str | None, typer.Option(help="branch, tag or commit of the tokenizer (default: main)")] = None,
+    dataset_config: Annotated[
+        str | None,
+        _declare("configuration (subset) of a hub dataset or a folder (default: as README.md says)", DOCUMENTS),
+    ] = None,
+    split: Annotated[
+        str | None,
+        _declare(
+            "split, such as train[:1000] (default: train, or all files of a folder without --dataset-config)", DOCUMENTS
+        ),
+    ] = None,
     column: Annotated[
         str | None,
         _declare("field that holds a record's text; it may be nested, as in meta.text (default: text)", DOCUMENTS),
@@ -90,6 +101,8 @@ def tokenize(
         tokenizer,
         output,
         revision=revision,
+        dataset_config=dataset_config,
+        split=split,
         column=column,
         split_text=split_text,
         end_token=end_token,

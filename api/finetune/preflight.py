@@ -13,6 +13,7 @@ from api.finetune.report import MAX_MICRO_BATCH_TOKENS, MAX_RECORDS, Message, Re
 from api.finetune.request import count_model_copies
 from api.finetune.reward_checks import check_answers, check_reasoning, check_reward, create_reward_test
 from api.finetune.source_checks import SourceAccess
+from workers.common.jobfolder.dataset_layout import is_dataset_id, parse_split
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
@@ -25,8 +26,13 @@ from workers.recipes.finetune.parsing import read_params, require_context
 from workers.recipes.finetune.settings import Params
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.prompts import describe_prompts, read_evaluation_prompts
+from workers.text.sources import DownloadTooLarge, SourceResolver, find_folder
 from workers.text.templates import is_template_file
 from workers.text.tokenizer import Tokenizer
+from workers.weights.pretrained.hub import ModelSource
+
+MAX_DATASET_BYTES = 256 << 20
+"""A larger selection of a hub dataset is checked only by the job, because the user is waiting."""
 
 
 def run_preflight(
@@ -45,6 +51,9 @@ def run_preflight(
         params = _read_params(spec)
         if not params.is_pretraining:
             select_objective(params)  # it may refuse an option
+    for name in sorted(params.split_options.keys() - {"dataset_config"}):
+        with refusing(name):
+            parse_split(params.split_options[name])
     notes = _check_prompts(files[params.eval_prompts]) if params.eval_prompts and params.eval_prompts in files else []
     if params.is_on_policy:
         notes += _check_rollouts(spec, params, files)
@@ -95,7 +104,7 @@ def _check_finetuning(
             model = check_model(params, hub, Path(scratch))
         with refusing("teacher"):
             teacher, teacher_notes = check_teacher(params, model, hub) if params.teacher else (None, [])
-        report = _check_data(spec, params, model, files, max_records, is_legacy)
+        report = _check_data(spec, params, model, files, hub, max_records, is_legacy)
     notes = [*map(Message.of, (*model.notes, *teacher_notes)), *report.notes]
     shape = model.shape
     if shape and params.is_on_policy:
@@ -121,24 +130,42 @@ def _find_max_micro_batch_size(params: Params, model: CheckedModel, found: Previ
     return max(1, MAX_MICRO_BATCH_TOKENS // (sequences * length))
 
 
-def _check_data(
+def _find_source(name: str, files: Mapping[str, Path]) -> Path | str | None:
+    """Return an uploaded file or folder, a hub id, or None for what only the nodes can read."""
+    return files.get(name) or find_folder(name, files) or (name if is_dataset_id(name) else None)
+
+
+def _skip_data(params: Params, model: CheckedModel, why: Reason) -> Report:
+    size = _find_max_micro_batch_size(params, model)
+    return Report(revision=model.revision, notes=[Message.of(why)], max_micro_batch_size=size)
+
+
+def _check_data(  # noqa: PLR0913 - each is an independent input of the check
     spec: JobFields,
     params: Params,
     model: CheckedModel,
     files: Mapping[str, Path],
+    hub: HubAccess,
     max_records: int | None,
     is_legacy: bool,
 ) -> Report:
     held_out = [params.validation_data] if params.validation_data else []
-    if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
-        notes = [Message.of(Reason.of("finetune_data_unchecked"))]
-        size = _find_max_micro_batch_size(params, model)
-        return Report(revision=model.revision, notes=notes, max_micro_batch_size=size)
+    sources = {name: source for name in (*params.data, *held_out) if (source := _find_source(name, files))}
+    if {*params.data, *held_out} - sources.keys() or is_template_file(params.template or ""):
+        return _skip_data(params, model, Reason.of("finetune_data_unchecked"))
     with refusing("data"):
         batch = spec.micro_batch_count * spec.shard_batch
-        options = select_objective(params).select_text_options(model.vocab_size, batch)
-        training, validation = ([files[name] for name in names] for names in (params.data, held_out))
-        found = preview(training, model.tokenizer, TextOptions(**options, is_legacy=is_legacy), max_records, validation)
+        options = select_objective(params).select_text_options(model.vocab_size, batch) | params.split_options
+        resolver = SourceResolver(ModelSource(hub), TextOptions(**options, is_legacy=is_legacy), MAX_DATASET_BYTES)
+        try:
+            training, validation, selected = resolver.resolve(
+                *([sources[name] for name in names] for names in (params.data, held_out))
+            )
+        except DownloadTooLarge as error:
+            return _skip_data(
+                params, model, Reason.of("dataset_unchecked", name=str(error), limit=MAX_DATASET_BYTES >> 20)
+            )
+        found = preview(training, model.tokenizer, selected, max_records, validation)
         if params.is_on_policy:
             require_context(params, model.config.values, found.counts.length)
         if found.is_complete:
@@ -147,7 +174,7 @@ def _check_data(
         else:
             extent = [Reason.of("finetune_partial", count=max_records)]
     test = None
-    findings = [*found.notes, *check_answers(found.prompts, params.reward)]
+    findings = [*resolver.notes, *found.notes, *check_answers(found.prompts, params.reward)]
     if params.reward:
         tokenizer = Tokenizer(model.tokenizer)
         test = create_reward_test(found.prompts, tokenizer, params.reward)
@@ -168,7 +195,7 @@ def _read_params(spec: JobFields) -> Params:
     if params.parts < spec.layout.tensor:
         raise ValueError(Reason.of("finetune_parts", parts=params.parts, tensor=spec.layout.tensor))
     held_out = params.validation_samples if params.is_pretraining else params.validation
-    _require_validation(spec, held_out or bool(params.validation_data or params.validation_files))
+    _require_validation(spec, held_out or bool(params.validation_data or params.eval_split or params.validation_files))
     return params
 
 

@@ -5,7 +5,7 @@ and the steps of `build_spec`.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
@@ -25,6 +25,7 @@ from api.finetune_options import (
 )
 from api.reward_files import REWARD_FOLDER
 from workers.common.jobfolder.aliases import GLOBAL_BATCH, MICRO_BATCH, rename_aliases
+from workers.common.jobfolder.dataset_layout import is_dataset_id
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Timeout
@@ -134,8 +135,9 @@ class FinetuneRequest(Options):
     command: ClassVar[str] = FINETUNE
     model: ModelName
     """A Hugging Face model id, or the absolute path of a model folder on every node."""
-    data: Annotated[dict[str, str] | list[str], Field(min_length=1)]
-    """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node.
+    data: Annotated[dict[str, str | None] | list[str], Field(min_length=1)]
+    """The SHA-256 of each uploaded file by its name, or a list of hub ids and absolute paths that exist on every node.
+    A name with null is a hub id, or the folder of the uploads whose names begin with it and a slash.
     The files that `validation_data` and `eval_prompts` name are not trained on. Neither are those whose names start
     with `reward-code`: the files that `reward` names, as in reward-code/rewards.py:correct, and what they need."""
 
@@ -145,7 +147,9 @@ def build_spec(request: FinetuneRequest) -> Json:
     params = request.select_params()
     others = [params[name] for name in FILE_OPTIONS if name in params]
     others += [name for name in request.data if name.startswith(REWARD_FOLDER) and "reward" in params]
-    training = [name for name in request.data if name not in others]
+    datasets = list_datasets(request.data)
+    folders = tuple(f"{name}/" for name in (*datasets, *others))
+    training = [name for name in request.data if name in datasets or not (name in others or name.startswith(folders))]
     fields = {
         "name": derive_name(PurePath(request.model).name, PurePath([*training, *others][0]).stem),
         "params": {"model": request.model, **params, "data": training},
@@ -246,11 +250,20 @@ def derive_name(*parts: str) -> str:
     return "".join(item if item.isalnum() or item in "._" else "-" for item in "-".join(parts))[: MAX_NAME_BYTES // 4]
 
 
-def select_uploads(data: dict[str, str] | list[str], others: list[str]) -> dict[str, str] | None:
-    """Return the spec's `data`. Raises ValueError for a file that is neither uploaded nor an absolute path."""
-    uploads = data if isinstance(data, dict) else None
+def list_datasets(data: Mapping[str, str | None] | list[str]) -> list[str]:
+    """Return the hub ids and the uploaded folders that a request trains on."""
+    return [name for name in data if (data[name] is None if isinstance(data, Mapping) else is_dataset_id(name))]
+
+
+def select_uploads(data: Mapping[str, str | None] | list[str], others: list[str]) -> dict[str, str] | None:
+    """Return the spec's `data`. Raises ValueError for a name that is no upload, hub id or absolute path."""
+    uploads = (
+        {name: digest for name, digest in data.items() if digest is not None} if isinstance(data, Mapping) else None
+    )
+    folders = {str(parent) for name in uploads or () for parent in PurePath(name).parents}
     for name in (*data, *others):
-        is_available = name in (uploads or ()) or name.startswith("/")
+        is_dataset = is_dataset_id(name) or name in folders - {"."}
+        is_available = name in (uploads or ()) or name.startswith("/") or is_dataset
         if name.endswith("/") or not is_available:
             raise ValueError(Reason.of("finetune_data_name", name=repr(name)))
     return uploads

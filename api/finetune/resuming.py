@@ -126,8 +126,14 @@ def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> Re
 def _read_options(spec: Json) -> Json:
     params = read_params(spec.get("params") or {})
     uploads = spec.get("data") or {}
-    contents = {name: uploads.get(getattr(params, name), getattr(params, name)) for name in FILE_OPTIONS}
-    contents["data"] = [uploads.get(name, name) for name in params.data]
+
+    def identify(name: str | None) -> object:
+        prefix = f"{name}/"
+        members = {file.removeprefix(prefix): digest for file, digest in uploads.items() if file.startswith(prefix)}
+        return uploads.get(name) or (members if any(members) else name)
+
+    contents = {name: identify(getattr(params, name)) for name in FILE_OPTIONS}
+    contents["data"] = [*map(identify, params.data)]
     contents["validation"] = params.validation, params.max_validation
     contents["held_out_samples"] = params.held_out_samples
     return {**vars(params), **contents, "lora_targets": set(params.lora_targets or QUERIES_AND_VALUES)}

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from workers.common.jobfolder.dataset_layout import is_dataset_id
+
 from ..connection import Connection, drop_none
 from ..model_folder import locate_model
 from ..responses import Submission
@@ -19,11 +21,14 @@ class TokenizingMethods(Connection):
         """Submit a job that converts text files to a token dataset for pretraining. Nothing is uploaded.
 
         `inputs` and `output` are s3:// URLs, or paths that every node sees; relative paths are made absolute.
+        An input may also be a dataset's hub id, as a string.
         `options` are those of `muster tokenize`, such as `ranks=16` or `column="content"`.
         """
         items = [inputs] if isinstance(inputs, str | Path) else inputs
         body = {
-            "inputs": [*map(locate_data, items)],
+            "inputs": [
+                each if isinstance(each, str) and is_dataset_id(each, Path()) else locate_data(each) for each in items
+            ],
             "tokenizer": locate_model(tokenizer),
             "output": locate_data(output),
         }

@@ -221,6 +221,7 @@ def load_dataset(
     key = {"version": CACHE_VERSION, "names": [path.name for path in files], "held_out": len(held_out)}
     key["eos"] = sorted(read_eos_ids(tokenizer)) if tokenizer else []  # they end answers in GLM's templates
     key["is_legacy"] = options.is_legacy
+    key["spans"] = options.spans
     tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS + RECORD_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
@@ -231,10 +232,12 @@ def load_dataset(
 
 
 def digest_record_options(options: TextOptions) -> str:
-    """Return a digest of the `RECORD_OPTIONS`, or an empty string if none is set."""
+    """Return a digest of the `RECORD_OPTIONS` and the spans, or an empty string if none is set."""
     values = [sorted(options.rename_columns.items()), sorted(options.ignore_columns), bool(options.skip_bad_records)]
     if options.system or options.chat_template_kwargs is not None:  # other jobs keep their digests
         values.append([options.chat_settings, options.chat_template_kwargs is None])
+    if options.spans:
+        values.append(options.spans)
     return hashlib.sha256(msgspec.json.encode(values, order="sorted")).hexdigest()[:16] if any(values) else ""
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain, pairwise, repeat
+from itertools import chain, islice, pairwise, repeat, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ import numpy as np
 import xxhash
 
 from workers.common.errors import ProgramError
+from workers.common.jobfolder.dataset_layout import Span
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.progress import STARTUP
@@ -98,6 +99,11 @@ class TextOptions:
     packs_per_step: int = 1
     is_legacy: bool = False
     """Whether to read the records as release 0.6.0 did, so that a job of that release keeps its samples."""
+    dataset_config: str | None = None
+    split: str | None = None
+    eval_split: str | None = None
+    spans: tuple[Span | None, ...] = ()
+    """The records of each training file and then each validation file, if the splits select only some."""
 
     @property
     def chat_settings(self) -> ChatSettings:
@@ -252,7 +258,8 @@ class DocumentEncoder(ExitStack):
     ) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
         trained: set[int] = set()
-        for paths in filter(None, (training, validation)):
+        files = [*zip_longest((*training, *validation), self._options.spans)]
+        for paths in filter(None, (files[: len(training)], files[len(training) :])):
             before = self.summary.documents
             is_validation = before > 0  # the training files come first, and cannot be without documents
             reported = None
@@ -279,14 +286,16 @@ class DocumentEncoder(ExitStack):
         if self._settings and has_no_conversation:
             raise ProgramError(Reason.of("text_settings_need_chats"))
 
-    def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
+    def _encode_files(
+        self, paths: Iterable[tuple[Path, Span | None]], limit: int | None
+    ) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
         summary = self.summary
         before = self.summary.documents
-        for path in paths:
+        for path, span in paths:
             previous = None
             first_error = None
-            for index, (record, document) in enumerate(self._encode_file(path)):
+            for index, (record, document) in enumerate(self._encode_file(path, span)):
                 is_past_limit = limit is not None and index >= limit
                 if is_past_limit and summary.documents > before:
                     self.is_complete = False
@@ -333,7 +342,7 @@ class DocumentEncoder(ExitStack):
         # Earlier releases kept such a record if the template had rendered the feature in one before it.
         self.summary.is_corrected_since_0_4 |= Code.TEXT_TEMPLATE_OMITS in kinds_in(Reason.from_error(error))
 
-    def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
+    def _encode_file(self, path: Path, span: Span | None) -> Iterator[tuple[Record, Document]]:
         needs_records = self._options.pairs or self._options.prompts
         match detect_format(path, self._columns.fields):
             case "npy" if not needs_records:
@@ -346,10 +355,11 @@ class DocumentEncoder(ExitStack):
                     windows = self._cut_windows(self.tokenizer.encode_text(read_chunks(path), self._pool))
                     yield from zip(repeat(record), windows)
             case _:
-                yield from self._pool.chain(self._read_tasks(path))
+                yield from self._pool.chain(self._read_tasks(path, span))
 
-    def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Document]]]:
+    def _read_tasks(self, path: Path, span: Span | None) -> Iterator[Task[tuple[Record, Document]]]:
         records = scan_file(path, self._columns.fields, parses_json=not self._options.is_legacy)
+        records = islice(records, *span) if span else records
         for record in mark_copied_columns(records, self._options.map_columns(), prefers_prompt=self._options.prompts):
             try:
                 size, documents = self._prepare_record(record)

@@ -1,11 +1,12 @@
 """The implementation of `ctx.text_dataset` and `ctx.records`, which look files up among a program's assets."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from workers.common.errors import ProgramError
+from workers.common.jobfolder.dataset_layout import is_dataset_id
 from workers.common.messages.reason import Reason
 from workers.common.storage.artifacts.replays import read_request
 from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
@@ -19,7 +20,9 @@ from workers.text.documents import TextOptions
 from workers.text.readers.files import scan_file
 from workers.text.readers.record import Record
 from workers.text.skipping import SkippedRecords, is_bad_record
+from workers.text.sources import SourceResolver, find_folder
 from workers.text.templates import is_template_file
+from workers.weights.pretrained.hub import ModelSource
 
 
 def inherit_legacy_reading(storage: Storage, work: Work, numeric_class: dict[str, str]) -> bool:
@@ -37,6 +40,33 @@ def inherit_legacy_reading(storage: Storage, work: Work, numeric_class: dict[str
     if is_legacy:
         numeric_class[LEGACY_TEXT] = "0.6.0"
     return is_legacy
+
+
+def select_data(
+    hub: ModelSource,
+    data_paths: Mapping[str, str],
+    context: Context,
+    files: Files,
+    held_out: Files,
+    options: TextOptions,
+) -> tuple[list[Path], list[Path], TextOptions, list[Reason]]:
+    """Return the training and validation files of a program's files, folders and hub ids, the options, and notes."""
+    resolver = SourceResolver(hub, options)
+    training, validation = (
+        [_resolve_source(context, name, data_paths) for name in _list(each)] for each in (files, held_out)
+    )
+    return *resolver.resolve(training, validation), resolver.notes
+
+
+def _resolve_source(context: Context, name: str | Path, data_paths: Mapping[str, str]) -> Path | str:
+    try:
+        return _resolve_path(context, name)
+    except ProgramError:
+        if folder := find_folder(str(name), data_paths):
+            return folder
+        if isinstance(name, str) and is_dataset_id(name, Path(str(context.asset(".")))):
+            return name
+        raise
 
 
 def load_for_program(
@@ -114,7 +144,11 @@ def _find_error(record: Record, columns: ColumnMap, fields: Sequence[str]) -> Pr
 
 
 def _resolve_paths(context: Context, files: Files) -> list[Path]:
-    return [_resolve_path(context, name) for name in ([files] if isinstance(files, str | Path) else files)]
+    return [_resolve_path(context, name) for name in _list(files)]
+
+
+def _list(files: Files) -> list[str | Path]:
+    return [files] if isinstance(files, str | Path) else [*files]
 
 
 def _resolve_path(context: Context, name: str | Path) -> Path:

@@ -22,7 +22,7 @@ from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spe
 from api.finetune.report import MAX_RECORDS, Refusal, Report
 from api.finetune.request import FinetuneRequest, RecipeRequest, build_spec, explain_batch_size
 from api.finetune.source_checks import PATH_DEPENDENT, SourceAccess
-from api.finetune_options import FILE_OPTIONS, name_inputs
+from api.finetune_options import FILE_OPTIONS, name_inputs, select_inputs
 from api.reward_files import try_rewards
 from service.admission.supply import Supply
 from workers.common.messages.codes import Code
@@ -47,11 +47,13 @@ class ResolvedSpec:
 
 def preview_locally(options: Json) -> Json:
     """Return the job's `spec`, `preview` and `warnings`. Raises ValueError for an invalid option, model or data."""
-    files, names = name_inputs(options["data"], options)
-    data = {name: str(path) for name, path in files.items()}
-    request = _validate(FinetuneRequest, options | names | {"data": data})
+    inputs = select_inputs(options["data"], options)
+    files = inputs.paths
+    data = inputs.format_data({name: str(path) for name, path in files.items()})
+    request = _validate(FinetuneRequest, options | inputs.options | {"data": data})
     spec = build_spec(request)
     choice = _complete_spec(request, spec, explain_batch_size(request, spec), Client.resolve_finetune)
+    choice.warnings.extend(inputs.notes)
     limit = None if spec["params"].get("skip_bad_records") else DRY_RUN_RECORDS  # to list every line that the job skips
     return try_rewards(_check_spec(request, choice, files, limit), files)
 

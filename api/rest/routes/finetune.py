@@ -59,9 +59,12 @@ from workers.isolation.sandbox import open_sandbox
 from workers.numerics.numeric_class import has_legacy_text
 from workers.recipes.finetune import FOLDER
 
-NODE_DEPENDENT = frozenset({Code.HUB_NO_FOLDER, Code.HUB_OFFLINE, Code.HUB_UNAVAILABLE, Code.HUB_GATED})
+NODE_DEPENDENT = frozenset(
+    {Code.HUB_NO_FOLDER, Code.HUB_OFFLINE, Code.HUB_UNAVAILABLE, Code.HUB_GATED}
+    | {Code.DATASET_OFFLINE, Code.DATASET_UNAVAILABLE, Code.DATASET_GATED}
+)
 """Errors that the API's machine can have although the training nodes do not."""
-TOKEN_DEPENDENT = frozenset({Code.HUB_GATED, Code.HUB_NO_MODEL})
+TOKEN_DEPENDENT = frozenset({Code.HUB_GATED, Code.HUB_NO_MODEL, Code.DATASET_GATED, Code.DATASET_NOT_FOUND})
 """Errors that the job's HF_TOKEN secret may resolve. The API does not use it."""
 MAX_DOWNLOAD_BYTES = 256 << 20
 """A larger file in an object store is checked only by the job, because the client is waiting."""

@@ -5,7 +5,7 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Annotated, Any
 from weakref import WeakValueDictionary
@@ -50,7 +50,7 @@ from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft
 from workers.common.storage.artifacts.workspace_versions import has_version, omit_version
-from workers.common.storage.checkpoints.lineage import Checkpoint, abandon, branch, copy_inputs
+from workers.common.storage.checkpoints.lineage import Checkpoint, abandon, branch, copy_datasets, copy_inputs
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
@@ -73,6 +73,8 @@ class Submitter:
     response: Response
     repeats: str | None = None
     """The job whose pinned inputs the new job must read, to be its baseline."""
+    clones: str | None = None
+    """The job whose hub datasets the new job must read."""
 
 
 async def _get_submitter(caller: Caller, request: Request, response: Response) -> Submitter:
@@ -184,7 +186,7 @@ def clone(
         missing = list_missing_rewards(draft.fields, read_bundle(draft.fields.bundle, back) or b"")
         if missing:
             raise InvalidFields(*(field_error("params.reward", None, why) for why in missing))
-    return submit_draft(draft, back, by, dry_run, idempotency_key, team)
+    return submit_draft(draft, back, replace(by, clones=source["id"]), dry_run, idempotency_key, team)
 
 
 def submit_draft(
@@ -285,10 +287,12 @@ def _create_job(
     """Create the job, or return the existing job for this idempotency key."""
     job = back.new_id()
     stored_job = ""
-    has_files = start is not None or by.repeats is not None
+    has_files = start is not None or by.repeats is not None or by.clones is not None
     try:
         if by.repeats is not None:
             copy_inputs(back.storage, by.repeats, job)
+        elif by.clones is not None and start is None:
+            copy_datasets(back.storage, by.clones, job)
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, _select_carried(start, team, back), job)

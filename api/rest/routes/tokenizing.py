@@ -14,9 +14,11 @@ from api.rest.backend import Back
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
 from api.rest.schemas import Submitted
 from service.errors import InvalidFields
+from workers.common.errors import ProgramError
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.command import TOKENIZE_SCRIPT
+from workers.common.jobfolder.dataset_layout import is_dataset_id, parse_split
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import BoundedCount, Bytes, Name, Text, Timeout
@@ -37,6 +39,18 @@ def _check_location(value: str) -> str:
     is_path = value.startswith("/") and "\0" not in value
     if not (is_path or S3_URL.fullmatch(value)):
         raise ValueError(Reason.of("tokenize_location"))
+    return value
+
+
+def _check_input(value: str) -> str:
+    return value if is_dataset_id(value) else _check_location(value)
+
+
+def _check_split(value: str) -> str:
+    try:
+        parse_split(value)
+    except ProgramError as error:
+        raise ValueError(Reason.from_error(error)) from error
     return value
 
 
@@ -65,14 +79,18 @@ DataLocation = Annotated[str, AfterValidator(_check_location)]
 class TokenizeRequest(Section):
     """A tokenization job. The options and their defaults are those of `muster tokenize`."""
 
-    inputs: Annotated[list[DataLocation], Field(min_length=1)]
-    """Files, folders or globs, as absolute paths that every node sees or as `s3://` URLs."""
+    inputs: Annotated[list[Annotated[str, AfterValidator(_check_input)]], Field(min_length=1)]
+    """Files, folders or globs, as absolute paths that every node sees or as `s3://` URLs, or hub ids of datasets."""
     tokenizer: ModelName
     """A Hugging Face model id, or the absolute path of a folder with a tokenizer.json."""
     output: Annotated[DataLocation, AfterValidator(_check_output)]
     """A new or empty folder that all nodes share, or an `s3://` URL. An unfinished output is resumed."""
     revision: Text | None = None
     """The branch, tag or commit of the tokenizer. Default: main."""
+    dataset_config: Text | None = None
+    """The configuration (subset) of a hub dataset or a folder. Default: as its README.md says."""
+    split: Annotated[str, AfterValidator(_check_split)] | None = None
+    """The split, such as `train[:1000]`. Default: `train`, or all files of a folder without `dataset_config`."""
     column: Annotated[str, Field(min_length=1)] | None = None
     """The field that holds a record's text. It may be nested, as in `meta.text`. Default: `text`."""
     split_text: TextSplit | None = None

@@ -4,7 +4,7 @@ import { words } from "./i18n.js";
 import { el } from "./muster.js";
 import { startForm } from "./recipe_form.js";
 
-const { objective, reward } = document.getElementById("tune").elements;
+const { data, dataset, objective, reward } = document.getElementById("tune").elements;
 
 function showOwnOptions() {
   for (const field of document.querySelectorAll("[data-objectives]")) {
@@ -19,6 +19,12 @@ async function readRewards() {
   return { reward: items.map((item) => (/^[^/]+:/.test(item) ? `reward-code/${item}` : item)) };
 }
 
+/** Return the rewards, and the hub dataset as an entry of `data`. */
+async function readFields() {
+  const id = dataset.value.trim();
+  return { ...await readRewards(), dataset: undefined, data: id ? { [id]: null } : {} };
+}
+
 function showSample({ sample: spans }) {
   const parts = spans.map(({ text, is_trained }) => (is_trained ? el("mark", {}, text) : text));
   document.getElementById("sample").replaceChildren(...parts);
@@ -29,10 +35,13 @@ function showSample({ sample: spans }) {
 
 objective.addEventListener("change", showOwnOptions);
 showOwnOptions();
+const requireData = () => { data.required = !dataset.value.trim(); };
+dataset.addEventListener("input", requireData);
+requireData();
 
 await startForm({
   path: "/v1/finetune",
-  readFields: readRewards,
+  readFields,
   completeDraft: (body) => (body.model ? { ...body, data: ["/data"] } : null),
   showPreview: showSample,
 });

@@ -92,7 +92,8 @@ function reveal(input) {
 }
 
 async function send(command, isDryRun) {
-  const body = { ...await readOptions(command), ...await uploadFiles() };
+  const options = await readOptions(command), files = await uploadFiles();
+  const body = { ...options, ...files, data: { ...options.data, ...files.data } };
   bar.hidden = true;
   showStatus(words.tune_checking);
   const result = await request(`${command.path}?dry_run=${isDryRun}`, { method: "POST", body, headers: idempotencyHeader() });

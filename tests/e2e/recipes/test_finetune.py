@@ -123,6 +123,34 @@ def test_a_rescale_or_a_pause_does_not_wait_for_the_answers(muster, tmp_path):
 
 
 @pytest.mark.endurance
+def test_a_hub_dataset_a_folder_and_a_file_give_one_hash_also_after_the_hub_has_changed(tmp_path, monkeypatch):
+    home = tmp_path / "m"
+    lines = (tmp_path / "chats.jsonl").read_bytes().splitlines(keepends=True)
+    files = {"train-1.jsonl": b"".join(lines[:9]), "train-2.jsonl": b"".join(lines[9:]), "test.jsonl": lines[0]}
+    files["README.md"] = b"---\nconfigs: [{config_name: main}]\n---"
+    (tmp_path / "qa").mkdir()
+    for name, content in files.items():
+        (tmp_path / "qa" / name).write_bytes(content)
+    (tmp_path / "part.jsonl").write_bytes(b"".join(lines[2:15]))
+    replace_hub_variables(monkeypatch, HF_HOME=tmp_path / "cache")
+    split = "--dataset-config main --split train[10%:75%] --eval-split test"
+    with serve_hub() as hub:
+        hub.push("datasets/acme/qa", files)
+        run(home, f"up --cpus 2 --hub {hub.url}")
+        try:
+            job = run(home, f"finetune base acme/qa {split} --steps 4 --ranks 2").split()[0]
+            hub.push("datasets/acme/qa", files | {"train-1.jsonl": b"".join(lines[9:])})
+            run(home, f"clone {job} --follow")
+            run(home, f"finetune base qa {split} --steps 4")
+            run(home, "finetune base part.jsonl --validation-data qa/test.jsonl --steps 4")
+            with Client.of_home(home) as client:
+                hashes = [each["result"]["weights_sha256"] for each in client.jobs()]
+        finally:
+            run(home, "down")
+    assert hashes == hashes[:1] * 4
+
+
+@pytest.mark.endurance
 def test_ranks_download_from_the_operators_mirror_and_retry_after_an_outage(tmp_path, monkeypatch):
     home = tmp_path / "m"
     files = {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()}

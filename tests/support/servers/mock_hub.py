@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 from tests.support.servers.webhook_receiver import Receiver
 
-ROUTE = re.compile(r"(?:/api/models)?/(.+?)/(?:revision|resolve)/([^/]+)/?(.*)")
+ROUTE = re.compile(r"(?:/api/models|/api)?/(.+?)/(?:revision|resolve)/([^/]+)/?(.*)")
 XET_TOKEN_PATH = "/api/xet-read-token"
 
 
@@ -30,7 +30,7 @@ class MockHub(ThreadingHTTPServer):
         self.before_download = lambda file: None
 
     def push(self, name, files, branch="main"):
-        """Commit files, given as bytes by name, and return the commit."""
+        """Commit files, given as bytes by name, and return the commit. A dataset's name is datasets/OWNER/NAME."""
         commit = hashlib.sha1(repr(files).encode()).hexdigest()
         self.repositories.setdefault(name, {}).update(dict.fromkeys((branch, commit), (commit, files)))
         return commit

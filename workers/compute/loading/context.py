@@ -139,6 +139,7 @@ def call_build(
         numeric_class=operators.numeric_class,
         vocabulary=vocabulary,
         text_loader=loader,
+        select_data=partial(loader.select_data, models, work.data_paths),
         inherit_legacy_reading=partial(loader.inherit_legacy_reading, storage, work, operators.numeric_class),
         load_tokens=partial(load_dataset, files),
         match_tokenizer=partial(match_tokenizer, locate=files.locate),

@@ -122,11 +122,12 @@ def _apply_schedule(given: dict[str, Any], defaults: dict[str, Any]) -> dict[str
 
 
 def _apply_validation(values: dict[str, Any]) -> dict[str, Any]:
-    """Hold out nothing if there is a validation file."""
-    if not values.get("validation_data"):
+    """Hold out nothing if there is a validation file or split."""
+    name = next(filter(values.get, ("validation_data", "eval_split")), None)
+    if not name:
         return values
     fraction = values.get("validation")
-    require(not fraction, "params.validation", fraction, "no value, because params.validation_data is set")
+    require(not fraction, "params.validation", fraction, f"no value, because params.{name} is set")
     return values | {"validation": 0.0}
 
 

@@ -119,6 +119,12 @@ class Params(RolloutOptions, TrainingOptions, DataOptions, ModelOptions, PlainFi
         return bool(self.lora or self.adapter)
 
     @property
+    def split_options(self) -> dict[str, str]:
+        """The options that select the records, if they are set. A host of an earlier release has none of them."""
+        options = {"dataset_config": self.dataset_config, "split": self.split, "eval_split": self.eval_split}
+        return {name: value for name, value in options.items() if value}
+
+    @property
     def is_pretraining(self) -> bool:
         """Whether the job trains on token datasets."""
         return self.objective == PRETRAIN

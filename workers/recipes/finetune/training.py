@@ -112,9 +112,9 @@ def prepare_finetuning(backend: Backend, params: Params, base: Any, objective: O
     ctx = backend.ctx
     given = read_base_config(base)
     family, config = read_config(given, params)
-    options = objective.select_text_options(config.vocab_size, ctx.batch)
+    options = objective.select_text_options(config.vocab_size, ctx.batch) | params.split_options
     folder = base.folder if base else None
-    load_text = ctx._pack_text if "pack_length" in options else ctx.text_dataset
+    load_text = ctx._pack_text if "pack_length" in options or params.split_options else ctx.text_dataset
     data = load_text(params.data, folder, validation_files=params.validation_data or (), **options)
     if params.is_on_policy:
         require_context(params, config.values, data.counts.length)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import reduce
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import Any
 
 import msgspec
@@ -106,13 +106,15 @@ class DocumentReader:
 
     def _read_texts(self, piece: Piece, source: InputSource, first_line: int) -> Iterator[str | LongDocument]:
         column = self._settings.column
+        if piece.kind == "records":
+            return self._read_column(islice(_read_records(source, self._settings), piece.start, piece.stop or None))
         match detect_input_format(source) if piece.kind == "file" else piece.kind:
             case "json":
                 return self._read_column(read_json(source, first_line, keeps_invalid=self._settings.skip_bad_records))
             case "table":
                 return self._read_column(read_table(source, [column.lower()]))
             case "parquet":
-                return self._read_column(_read_rows(source, piece, column))
+                return self._read_column(_read_rows(source, column, piece.start, piece.stop))
             case "text" if self._settings.split_text == "line":
                 return self._read_lines(source, first_line)
             case "text" if self._settings.split_text == "paragraph":
@@ -177,14 +179,37 @@ def _read_line_starts(source: InputSource) -> Iterator[str]:
         is_continued = not fragment.endswith("\n")
 
 
-def _read_rows(source: InputSource, piece: Piece, column: str) -> Iterator[Record]:
-    """Yield the rows of a Parquet file's piece, without reading the other columns."""
+def count_records(source: InputSource, settings: Settings, limit: int | None) -> int:
+    """Return the number of a file's records, including invalid ones, or `limit` if it has more."""
+    if not source.size:
+        return 0
+    if detect_input_format(source) == "parquet":
+        with open_parquet(source) as file:
+            return int(min(file.metadata.num_rows, limit or file.metadata.num_rows))
+    with reading(source):
+        return sum(1 for _ in islice(_read_records(source, settings), limit))
+
+
+def _read_records(source: InputSource, settings: Settings) -> Iterator[Record]:
+    match detect_input_format(source):
+        case "json":
+            return read_json(source, keeps_invalid=settings.skip_bad_records)
+        case "table":
+            return read_table(source, [settings.column.lower()])
+        case "parquet":
+            return _read_rows(source, settings.column)
+        case _:
+            raise ProgramError(Reason.of("dataset_no_records", file=source.name))
+
+
+def _read_rows(source: InputSource, column: str, start: int = 0, stop: int = 0) -> Iterator[Record]:
+    """Yield the rows of a range of a Parquet file's row groups, without reading the other columns."""
     with open_parquet(source) as file:
         path = find_parquet_path(file.schema_arrow, column, source.name)
         field = ".".join(path)
         decode = _parse_object if field.count(".") < column.count(".") else _unquote
-        number = sum(file.metadata.row_group(index).num_rows for index in range(piece.start))
-        groups = list(range(piece.start, piece.stop or file.num_row_groups))
+        number = sum(file.metadata.row_group(index).num_rows for index in range(start))
+        groups = list(range(start, stop or file.num_row_groups))
         for batch in file.iter_batches(PARQUET_BATCH_ROWS, groups, [field], use_threads=False):
             values = batch.column(batch.schema.names.index(path[0]))
             for name in path[1:]:

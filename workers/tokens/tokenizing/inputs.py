@@ -10,12 +10,13 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise, zip_longest
 from typing import Any, BinaryIO, Literal
 
 import msgspec
 
 from workers.common.errors import ProgramError
+from workers.common.jobfolder.dataset_layout import Span
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.threads import map_ahead
 from workers.text.readers.compression import is_compressed
@@ -33,6 +34,7 @@ HEAD_BYTES = 1 << 20
 BUFFER_BYTES = 4 << 20
 SEARCH_BYTES = 1 << 16
 CONCURRENT_READS = 8
+HUB_PREFIX = "hf://datasets/"
 
 
 class Input(msgspec.Struct, frozen=True, array_like=True):
@@ -42,17 +44,22 @@ class Input(msgspec.Struct, frozen=True, array_like=True):
     size: int
     version: str
 
+    @property
+    def is_on_hub(self) -> bool:
+        """Whether the file must be downloaded before it can be opened."""
+        return self.location.startswith(HUB_PREFIX)
+
     def open(self, environment: Mapping[str, str]) -> File:
         """Return the file, whose reads fail once it has changed."""
         return File(open_location(self.location, environment), self.size, self.version)
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """A whole file, a range of the bytes of a JSON Lines or text file, or a range of a Parquet file's row groups."""
+    """A whole file, or a range of a JSON Lines or text file's bytes, of a Parquet file's row groups, or of records."""
 
     input: Input
     size: int
-    kind: Literal["file", "json", "text", "parquet"] = "file"
+    kind: Literal["file", "json", "text", "parquet", "records"] = "file"
     start: int = 0
     stop: int = 0
 
@@ -158,20 +165,36 @@ def choose_unit_size(total: int) -> int:
     return 1 << min(MAX_UNIT_LOG, max(MIN_UNIT_LOG, math.isqrt(total << 16).bit_length() - 1))
 
 
-def plan_units(inputs: Sequence[Input], environment: Mapping[str, str], size: int, splits_text: bool) -> list[Unit]:
-    """Split large files and group small ones. With `splits_text`, each line of a text file is a document."""
-    large = [each for each in inputs if each.size > size * 3 // 2]
+def plan_units(
+    inputs: Sequence[Input],
+    environment: Mapping[str, str],
+    size: int,
+    splits_text: bool,
+    spans: Sequence[Span | None] = (),
+) -> list[Unit]:
+    """Split large files and group small ones. With `splits_text`, each line of a text file is a document.
+
+    `spans` are the records that are read of each input, if not all.
+    """
+    files = [*zip_longest(inputs, spans)]
+    large = [each for each, span in files if each.size > size * 3 // 2 and not (span or each.is_on_hub)]
     split = partial(_split_file, environment=environment, size=size, splits_text=splits_text)
     pieces = dict(zip(large, map_ahead(split, large, CONCURRENT_READS), strict=True))
     units: list[list[Piece]] = []
     filled = 0
-    for piece in (piece for each in inputs for piece in pieces.get(each) or [Piece(each, each.size)]):
+    for piece in chain.from_iterable(_list_pieces(each, span, pieces) for each, span in files):
         if not units or filled + piece.size > size:
             units.append([])
             filled = 0
         units[-1].append(piece)
         filled += piece.size
     return [tuple(unit) for unit in units]
+
+
+def _list_pieces(item: Input, span: Span | None, split: Mapping[Input, list[Piece]]) -> list[Piece]:
+    if span:
+        return [Piece(item, item.size, "records", span[0], span[1] or 0)]
+    return split.get(item) or [Piece(item, item.size)]
 
 
 def _split_file(item: Input, environment: Mapping[str, str], size: int, splits_text: bool) -> list[Piece]:

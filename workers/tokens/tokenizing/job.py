@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from workers.common.errors import ProgramError
+from workers.common.jobfolder.dataset_layout import Span
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import poll_intervals
@@ -47,6 +48,7 @@ from workers.tokens.tokenizing.inputs import (
 from workers.tokens.tokenizing.output import Output, Receipt, add_counts
 from workers.tokens.tokenizing.plan import RULES_VERSION, Plan, TokenizerInfo, digest_files
 from workers.tokens.tokenizing.settings import Settings
+from workers.tokens.tokenizing.splits import SplitInputs
 from workers.weights.pretrained.hub import ModelSource
 
 POLL_SECONDS = 0.05
@@ -91,6 +93,7 @@ class Tokenization:
         self._finished: set[int] = set()
         self._counts: Counter[str] = Counter()
         self._report_due = 0.0
+        self._splits = SplitInputs(settings, rank.models, rank.environment)
         self._was_misread = cache(partial(was_misread, column=settings.column, environment=rank.environment))
 
     def run(self) -> None:
@@ -152,8 +155,14 @@ class Tokenization:
         return tokenizer, TokenizerInfo(model.name, model.revision, digest_files(files), size, end_token), files
 
     def _list_inputs(self) -> tuple[list[Input], list[str]]:
+        if self._splits.is_used:
+            return [each for each, _ in self._select_splits()], []
         locations = [open_location(text, self._rank.environment) for text in self._settings.inputs]
         return list_inputs(locations, self._output.location)
+
+    def _select_splits(self) -> list[tuple[Input, Span | None]]:
+        self._rank.enter(Activity.IDLE, 0)  # downloading and counting have no timeout
+        return self._splits.select(self._output.location)
 
     def _make_plan(self, tokenizer: TokenizerInfo) -> Plan:
         """Return the job's plan, which the first generation stores."""
@@ -165,16 +174,19 @@ class Tokenization:
         megabytes = f"{sum(each.size for each in plan.inputs) / 1e6:,.1f}"
         _log(Reason.of("tokenize_planned", files=len(plan.inputs), megabytes=megabytes, parts=len(plan.units)))
         _log_omissions(ignored, duplicates)
+        for note in self._splits.notes:
+            _log(note)
         self._storage.put(key, msgspec.json.encode(plan))  # last, because no later generation logs these
         return plan
 
     def _divide_inputs(self, inputs: Sequence[Input], tokenizer: TokenizerInfo) -> tuple[Plan, list[Duplicate]]:
         settings = self._settings
-        duplicates = find_duplicates(inputs, self._rank.environment)
+        spans = [span for _, span in self._select_splits()] if self._splits.is_used else []
+        duplicates = [] if spans else find_duplicates(inputs, self._rank.environment)
         redundant = dict.fromkeys(each.copy for each in duplicates if each.is_redundant)
         kept = [each for each in inputs if each not in redundant]
         size = settings.part_size or choose_unit_size(sum(each.size for each in kept))
-        units = plan_units(kept, self._rank.environment, size, settings.split_text == "line")
+        units = plan_units(kept, self._rank.environment, size, settings.split_text == "line", spans)
         names = ("column", "split_text", "parse_special_tokens", "part_size")
         options = {name: getattr(settings, name) for name in names}
         return Plan(tokenizer, options, units, list(redundant), RULES_VERSION), duplicates
@@ -231,10 +243,14 @@ class Tokenization:
         with ThreadPoolExecutor(1, "upload") as uploader:
             for index in self._claim_units(pending):
                 reader = DocumentReader(self._settings, self._rank.environment, self._note_progress)
+                unit = plan.units[index]
+                if any(piece.input.is_on_hub for piece in unit):
+                    self._rank.enter(Activity.IDLE, 0)  # a download has no timeout
+                    unit = self._splits.download(unit)
                 with ExitStack() as stack:
                     writer = stack.enter_context(MegatronWriter(plan.tokenizer.dtype))
                     self._note_progress()
-                    encoder.write(reader.read_unit(plan.units[index]), writer)
+                    encoder.write(reader.read_unit(unit), writer)
                     self._await_upload()
                     self._upload = uploader.submit(self._publish, plan, index, writer, reader.tallies)
                     stack.pop_all()

@@ -19,6 +19,8 @@ class Settings:
     tokenizer: str
     output: str
     revision: str = ""
+    dataset_config: str = ""
+    split: str = ""
     column: str = "text"
     split_text: TextSplit = "file"
     end_token: str = ""

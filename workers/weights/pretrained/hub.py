@@ -88,7 +88,7 @@ class ModelSource:
     def _download(self, repository: Repository, revision: str, weights: bool, accepts_adapter: bool) -> PretrainedModel:
         if not REVISION.fullmatch(revision):
             raise ProgramError(Reason.of("hub_bad_revision", revision=repr(revision)))
-        snapshot = self._pin(repository, revision)
+        snapshot = self.pin(repository, revision)
         _refuse_adapter(repository.name, snapshot.files, accepts_adapter)
         shards: list[str] = []
         if repository.needs_weights:  # also without `weights`, so that submission refuses a wrong index
@@ -99,13 +99,13 @@ class ModelSource:
             repository.download_export_files(snapshot)
         return PretrainedModel(folder, repository.name, snapshot.commit)
 
-    def _pin(self, repository: Repository, revision: str) -> HubSnapshot:
+    def pin(self, repository: Repository, revision: str, prefix: str = "") -> HubSnapshot:
         """Return the job's snapshot. If ranks race to resolve a moving branch, the first write wins."""
         if self.storage is None:
             return repository.resolve(revision)
         suffix = "" if repository.needs_weights else " without weights"  # such a snapshot may not list them
         digest = hashlib.sha256(f"{repository.name}@{revision}{suffix}".encode()).hexdigest()
-        key = f"{revisions_folder(self.job)}/{digest}.json"
+        key = f"{revisions_folder(self.job)}/{prefix}{digest}.json"
         while (pinned := self.storage.read(key)) is None:
             self.storage.put(key, msgspec.json.encode(repository.resolve(revision)))
         return msgspec.json.decode(pinned, type=HubSnapshot)

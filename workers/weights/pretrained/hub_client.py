@@ -1,14 +1,15 @@
 """The download process: `python hub_client.py NAME REVISION [FILE...]` lists a repository, or downloads its files.
 
 huggingface_hub reads its configuration from the environment on import, and keeps threads and buffers, so it runs
-outside the rank. The result is one line of JSON. This file imports nothing from Muster.
+outside the rank. A dataset's NAME is datasets/OWNER/NAME. The result is one line of JSON.
+This file imports nothing from Muster.
 """
 
 import json
 import sys
 from typing import Any
 
-from huggingface_hub import constants, errors, hf_hub_download, model_info
+from huggingface_hub import constants, errors, hf_hub_download, repo_info
 
 ERROR_CODES = (
     (errors.GatedRepoError, "hub_gated"),
@@ -17,16 +18,24 @@ ERROR_CODES = (
 )
 
 
+def identify(name: str) -> dict[str, Any]:
+    """Return the library's arguments for a repository. A model's name has at most one slash."""
+    is_dataset = name.count("/") == 2
+    return {"repo_id": name.partition("/")[2], "repo_type": "dataset"} if is_dataset else {"repo_id": name}
+
+
 def list_repository(name: str, revision: str) -> dict[str, Any]:
     """Return the commit of a revision and its file sizes in bytes. A mirror may omit the sizes."""
-    info = model_info(name, revision=revision, files_metadata=True, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+    info: Any = repo_info(
+        **identify(name), revision=revision, files_metadata=True, timeout=constants.HF_HUB_ETAG_TIMEOUT
+    )
     return {"commit": info.sha or "", "files": {file.rfilename: file.size or 0 for file in info.siblings or ()}}
 
 
 def download_files(name: str, commit: str, files: list[str]) -> dict[str, Any]:
     """Download files in order. The library locks each file and publishes it atomically."""
     for file in files:
-        hf_hub_download(name, file, revision=commit)
+        hf_hub_download(**identify(name), filename=file, revision=commit)
     return {}
 
 

@@ -30,6 +30,7 @@ from workers.common.storage.checkpoints.deferred import (
 )
 from workers.common.storage.interface import Storage
 
+DATASET_PIN_PREFIX = "dataset-"
 PIECES_SEPARATOR = b',\n"pieces": '
 """Ends the summary of a manifest. JSON strings cannot contain it."""
 SUMMARY_READ_BYTES = 256 << 10
@@ -507,6 +508,13 @@ def _copy_checkpoint(storage: Storage, start: Checkpoint, job: str, files: Mappi
 def copy_inputs(storage: Storage, source: str, job: str) -> None:
     """Make a new job read the hub revisions and token files that `source` has pinned. Earlier copies stay."""
     copy_files(storage, relocate_inputs(storage, source, job))
+
+
+def copy_datasets(storage: Storage, source: str, job: str) -> None:
+    """Make a clone read the commits of the hub datasets that `source` has pinned."""
+    keys = {key.rpartition("/")[2]: key for key in storage.list(revisions_folder(source))}
+    pins = {name: key for name, key in keys.items() if name.startswith(DATASET_PIN_PREFIX)}
+    copy_files(storage, {f"{revisions_folder(job)}/{name}": key for name, key in pins.items()})
 
 
 def relocate_inputs(storage: Storage, source: str, job: str) -> dict[str, str]:

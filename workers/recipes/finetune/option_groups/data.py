@@ -21,6 +21,32 @@ UNNAMED_VALIDATION = "validation"
 class DataOptions:
     """Options for text in fine-tuning, and for token files in pretraining."""
 
+    dataset_config: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Dataset configuration", "数据集配置"),
+            (
+                "configuration (subset) of a hub dataset or a folder; by default the one that its README.md marks",
+                "Hub 数据集或目录的配置（子集）；默认使用其 README.md 指定的配置",
+            ),
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
+    split: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Training split", "训练划分"),
+            (
+                "split to train on, such as train[:1000], train[:10%] or train+test; by default train",
+                "用于训练的划分，如 train[:1000]、train[:10%] 或 train+test；默认为 train",
+            ),
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
     template: Annotated[
         str | None,
         Option(
@@ -232,8 +258,24 @@ class DataOptions:
         Option(
             "Data",
             ("Validation file", "验证数据文件"),
-            ("file to evaluate on, instead of a fraction of the data", "在该文件上评估，而不从训练数据中划分验证集"),
+            (
+                "file to evaluate on, instead of a fraction of the data; in the CLI, also a folder or a hub id",
+                "在该文件上评估，而不从训练数据中划分验证集",
+            ),
             is_file=True,
+            is_fixed=True,
+            commands=[FINETUNE],
+        ),
+    ] = None
+    eval_split: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Evaluation split", "评估划分"),
+            (
+                "split to evaluate on, such as test[:200], of the validation data or else of the training data",
+                "用于评估的划分，如 test[:200]；取自验证数据，未提供时取自训练数据",
+            ),
             is_fixed=True,
             commands=[FINETUNE],
         ),

@@ -29,13 +29,14 @@ class LocalJob:
     environment: dict = field(default_factory=dict)
     generation: int = 0
     reports: list = field(default_factory=list)
+    hub: dict = field(default_factory=lambda: {"HF_HUB_OFFLINE": "1"})
 
     def run(self, ranks=1, enter=lambda activity, number: None):
         """Return the last reported metrics."""
         self.generation += 1
         self.reports.clear()
         storage = FolderStorage(self.folder / "storage")
-        models = ModelSource(HubAccess({"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(self.folder / "hub")}))
+        models = ModelSource(HubAccess(self.hub | {"HF_HUB_CACHE": str(self.folder / "hub")}), None, storage, self.id)
         first = Rank(
             self.id, self.generation, 0, ranks, storage, self.id, models, self.environment, enter, self._record
         )

@@ -1,0 +1,53 @@
+"""Tokenization of the splits of folders and hub datasets."""
+
+import io
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.support.messages import has_code, pattern
+from tests.support.servers.mock_hub import serve_hub
+from tests.unit.workers.tokens.tokenizing.conftest import TEXTS, format_lines
+from tests.unit.workers.tokens.tokenizing.local import read_documents
+from workers.common.errors import ProgramError
+
+FILES = {
+    "train-1.jsonl": format_lines(TEXTS[:5]),
+    "train-2.jsonl": format_lines(TEXTS[5:10]),
+    "test.jsonl": format_lines(TEXTS[10:12]),
+}
+
+
+def format_parquet(texts):
+    pq.write_table(pa.table({"text": texts}), buffer := io.BytesIO(), row_group_size=2)
+    return buffer.getvalue()
+
+
+def test_a_folder_is_read_whole_unless_a_split_is_named(create_job, encode, tmp_path, capsys):
+    create_job(FILES).run()
+    assert read_documents(tmp_path / "out") == encode(TEXTS[10:12] + TEXTS[:10])
+    create_job({}, "slice", split="train[30%:-20%]+train[:1]").run(ranks=2)
+    assert read_documents(tmp_path / "slice") == encode(TEXTS[3:8] + TEXTS[:1])
+    assert has_code(capsys.readouterr().out, "dataset_unused", count=1, files="test.jsonl")
+
+
+def test_named_files_form_one_split(create_job, encode, tmp_path):
+    create_job(FILES, inputs=[str(tmp_path / "in/train-*")], split="train[4:6]").run()
+    assert read_documents(tmp_path / "out") == encode(TEXTS[4:6])
+    with pytest.raises(ProgramError, match=pattern("dataset_no_records")):
+        create_job({"a.txt": "a\nb"}, "text", inputs=[str(tmp_path / "in/a.txt")], split="train[:1]").run()
+
+
+@pytest.mark.slow
+def test_a_restart_keeps_the_commit_of_a_hub_dataset(create_job, encode, tmp_path):
+    shards = {f"data/train-0000{n}-of-00003.parquet": format_parquet(TEXTS[5 * n : 5 * n + 5]) for n in range(3)}
+    with serve_hub() as hub:
+        hub.push("datasets/acme/web", shards)
+        job = create_job({}, inputs=["acme/web"], split="train[1:8]", part_size=1)
+        job.hub = {"HF_ENDPOINT": hub.url}
+        job.run_until(1)
+        hub.push("datasets/acme/web", dict.fromkeys(shards, format_parquet(TEXTS[20:25])))
+        job.run(ranks=2)
+    assert read_documents(tmp_path / "out") == encode(TEXTS[1:8])
+    assert hub.downloads == [*shards][:2]
