@@ -16,9 +16,11 @@ from tests.support.api.ended_jobs import end, execute, submit
 from tests.support.datasets.tiny_chat_model import ANSWER, write_chats, write_model
 from tests.support.e2e import served
 from tests.support.e2e.served import assert_accessible
+from tests.support.servers.mock_hub import serve_hub
 from tests.unit.api.rest.routes.test_rollouts import METRICS, store_steps
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.artifacts.completions import put_completions
+from workers.common.wire.hub_access import HubAccess
 from workers.common.wire.progress import Progress
 from workers.common.wire.reports import RankReport, Record
 
@@ -62,6 +64,22 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     assert params.pop("validation_data") == "validation_data/held.jsonl"
     assert params.pop("kernels") == 1
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
+
+
+@pytest.mark.endurance
+def test_the_form_previews_a_slice_of_a_hub_dataset(site, tmp_path):
+    bench, open_page = site
+    with serve_hub() as hub:
+        hub.push("datasets/acme/qa", {"train.jsonl": write_chats(tmp_path / "chats.jsonl").read_bytes()})
+        access = HubAccess({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "cache")})
+        bench.app.state.backend = replace(bench.app.state.backend, hub=access)
+        page = open_page("en", "/finetune")
+        page.get_by_label("Model", exact=True).fill(str(write_model(tmp_path / "base")))
+        page.get_by_label("Hub dataset").fill("acme/qa")
+        page.get_by_text("More options").click()
+        page.get_by_label("Training split").fill("train[7:]")
+        page.get_by_role("button", name="Preview").click()
+        expect(page.locator("#sample")).to_contain_text("Q7", timeout=TIMEOUT_MS)
 
 
 def test_the_form_offers_an_objectives_options_and_uploads_its_rewards(site, tmp_path):
