@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain, islice, pairwise, repeat, zip_longest
+from itertools import chain, pairwise, repeat, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +44,7 @@ from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.prompts import FIELD_NOTES
 from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, has_tabbed_rows, reading, scan_file
-from workers.text.readers.record import Record, find_field
+from workers.text.readers.record import Record, find_field, slice_records
 from workers.text.sandbox import TemplateSandbox
 from workers.text.schemas import (
     FIELDS,
@@ -359,7 +359,7 @@ class DocumentEncoder(ExitStack):
 
     def _read_tasks(self, path: Path, span: Span | None) -> Iterator[Task[tuple[Record, Document]]]:
         records = scan_file(path, self._columns.fields, parses_json=not self._options.is_legacy)
-        records = islice(records, *span) if span else records
+        records = slice_records(records, *span) if span else records
         for record in mark_copied_columns(records, self._options.map_columns(), prefers_prompt=self._options.prompts):
             try:
                 size, documents = self._prepare_record(record)

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby
 from pathlib import Path
 
 from workers.common.errors import ProgramError
@@ -12,6 +12,7 @@ from workers.common.jobfolder.dataset_layout import Dataset, Span, group_files, 
 from workers.common.messages.reason import Reason
 from workers.text.documents import TextOptions
 from workers.text.readers.files import detect_format, open_parquet, scan_file
+from workers.text.readers.record import count_parsed
 from workers.weights.pretrained.datasets import HubDataset, parse_yaml
 from workers.weights.pretrained.hub import ModelSource
 
@@ -99,12 +100,12 @@ def _open_files(paths: Sequence[Path]) -> tuple[Dataset, Fetch]:
 
 
 def count_records(path: Path, fields: Collection[str], limit: int | None) -> int:
-    """Return the number of a file's records, including invalid ones, or `limit` if it has more."""
+    """Return the number of a file's records, or `limit` if it has more."""
     match detect_format(path, fields):
         case "parquet":
             with open_parquet(path) as file:
                 return int(min(file.metadata.num_rows, limit or math.inf))
         case "json" | "table":
-            return sum(1 for _ in islice(scan_file(path, fields), limit))
+            return count_parsed(scan_file(path, fields), limit)
         case _:
             raise ProgramError(Reason.of("dataset_no_records", file=path.name))

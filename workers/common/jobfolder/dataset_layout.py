@@ -1,7 +1,8 @@
 """The files and records that a configuration and a split select in a dataset's folder or hub repository.
 
-The rules are those of the `datasets` library, with three differences that favor the author's intent: a dataset card may
-begin with a byte order mark, a file that matches two split keywords is read once, and Markdown is never data.
+The rules are those of the `datasets` library, with differences that favor the author's intent: a dataset card may begin
+with a byte order mark, an extension may be in uppercase, a file that matches two split keywords is read once, and
+Markdown is never data.
 
 The light client chooses its uploads with this module, so it reads no data file and supports Python 3.10.
 """
@@ -276,7 +277,7 @@ def _match(files: Sequence[str], pattern: str) -> list[str]:
 
 
 def _list_extensions(file: str) -> list[str]:
-    return [each for each in posixpath.basename(file).split(".")[1:] if each in FORMATS]
+    return [each for each in posixpath.basename(file).lower().split(".")[1:] if each in FORMATS]
 
 
 def _keep_main_format(files: Sequence[str]) -> list[str]:

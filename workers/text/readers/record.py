@@ -3,7 +3,7 @@
 import math
 import re
 import reprlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, BinaryIO, Literal, Protocol
 
 from workers.common.errors import ProgramError
@@ -137,3 +137,23 @@ class Record(dict[str, Any]):
     def list_fields(self) -> str:
         """Return the first field names, for messages."""
         return f"[{', '.join(map(reprlib.repr, list(self)[:12]))}]"
+
+
+def _is_unparsed(record: Record) -> bool:
+    return bool(record.error) and not record.is_row
+
+
+def slice_records(records: Iterable[Record], start: int, stop: int | None) -> Iterator[Record]:
+    """Yield a range of records, and the unparsable lines before its end. These are not counted."""
+    index = 0
+    for record in records:
+        if index >= start or _is_unparsed(record):
+            yield record
+        index += not _is_unparsed(record)
+        if index == stop:
+            return
+
+
+def count_parsed(records: Iterable[Record], limit: int | None) -> int:
+    """Return the number of records as `slice_records` counts them, up to `limit`."""
+    return sum(not _is_unparsed(record) for record in slice_records(records, 0, limit))

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import reduce
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from typing import Any
 
 import msgspec
@@ -18,7 +18,7 @@ from workers.text.readers.decoding import is_cut, is_oversized, read_chunks, rea
 from workers.text.readers.delimited import read_table
 from workers.text.readers.files import JSON_TYPE, PARQUET_BATCH_ROWS, SIGNATURES, open_parquet, reading
 from workers.text.readers.json_stream import read_json
-from workers.text.readers.record import Record
+from workers.text.readers.record import Record, count_parsed, slice_records
 from workers.tokens.stores import FileChanged
 from workers.tokens.tokenizing.columns import TOKEN_COLUMN, find_parquet_path, get_text
 from workers.tokens.tokenizing.formats import detect_input_format, is_text_name
@@ -107,7 +107,9 @@ class DocumentReader:
     def _read_texts(self, piece: Piece, source: InputSource, first_line: int) -> Iterator[str | LongDocument]:
         column = self._settings.column
         if piece.kind == "records":
-            return self._read_column(islice(_read_records(source, self._settings), piece.start, piece.stop or None))
+            return self._read_column(
+                slice_records(_read_records(source, self._settings), piece.start, piece.stop or None)
+            )
         match detect_input_format(source) if piece.kind == "file" else piece.kind:
             case "json":
                 return self._read_column(read_json(source, first_line, keeps_invalid=self._settings.skip_bad_records))
@@ -180,14 +182,14 @@ def _read_line_starts(source: InputSource) -> Iterator[str]:
 
 
 def count_records(source: InputSource, settings: Settings, limit: int | None) -> int:
-    """Return the number of a file's records, including invalid ones, or `limit` if it has more."""
+    """Return the number of a file's records, or `limit` if it has more."""
     if not source.size:
         return 0
     if detect_input_format(source) == "parquet":
         with open_parquet(source) as file:
             return int(min(file.metadata.num_rows, limit or file.metadata.num_rows))
     with reading(source):
-        return sum(1 for _ in islice(_read_records(source, settings), limit))
+        return count_parsed(_read_records(source, settings), limit)
 
 
 def _read_records(source: InputSource, settings: Settings) -> Iterator[Record]:

@@ -39,6 +39,14 @@ def test_named_files_form_one_split(create_job, encode, tmp_path):
         create_job({"a.txt": "a\nb"}, "text", inputs=[str(tmp_path / "in/a.txt")], split="train[:1]").run()
 
 
+def test_a_line_that_is_no_record_does_not_shift_a_slice(create_job, encode, tmp_path):
+    files = {"TRAIN.JSONL": "# exported\n" + format_lines(TEXTS[:4])}
+    with pytest.raises(ProgramError, match="line 1"):
+        create_job(files, "refused", split="train[50%:]").run()
+    assert create_job(files, split="train[50%:]", skip_bad_records=True).run()["skipped_records"] == 1
+    assert read_documents(tmp_path / "out") == encode(TEXTS[2:4])
+
+
 @pytest.mark.slow
 def test_a_restart_keeps_the_commit_of_a_hub_dataset(create_job, encode, tmp_path):
     shards = {f"data/train-0000{n}-of-00003.parquet": format_parquet(TEXTS[5 * n : 5 * n + 5]) for n in range(3)}
