@@ -37,7 +37,7 @@ PREFERRED_EXTENSIONS = ("csv", "json", "jsonl", "arrow", "parquet")
 """Of equally common extensions, the last one wins."""
 ANNOTATIONS = re.compile(r"(.*/)?metadata\.(csv|jsonl|parquet)")
 """Such files decide the format only if there are no others."""
-SHARD = re.compile(r"data/([^/]*?)-\d{5}-of-\d{5}[^/]*\.[^/]*")
+NUMBERED_FILE = re.compile(r"data/([^/]*?)-\d{5}-of-\d{5}[^/]*\.[^/]*")
 KEYWORDS = {
     "train": ("train", "training"),
     "validation": ("validation", "valid", "dev", "val"),
@@ -250,8 +250,10 @@ def _match_declared(files: Sequence[str], paths: str | list[str]) -> list[str]:
 
 def _infer_splits(files: Sequence[str]) -> dict[str, list[str]]:
     visible = _match(files, "**")
-    shards = [*filter(None, map(SHARD.fullmatch, visible))]
-    splits = {name: [each[0] for each in shards if each[1] == name] for name in (*KEYWORDS, *(x[1] for x in shards))}
+    numbered = [*filter(None, map(NUMBERED_FILE.fullmatch, visible))]
+    splits = {
+        name: [each[0] for each in numbered if each[1] == name] for name in (*KEYWORDS, *(x[1] for x in numbered))
+    }
     for templates in KEYWORD_PATTERNS:
         if any(splits.values()):
             break
