@@ -18,6 +18,7 @@ from tests.support.eventually import eventually
 from tests.support.messages import has_code
 from tests.support.servers.mock_hub import replace_hub_variables, serve_hub
 from tests.support.service_fixture import cli, invoke
+from tests.unit.workers.tokens.tokenizing.local import read_documents
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 PROMPTS = ["Q1", "你好"]
@@ -145,9 +146,12 @@ def test_a_hub_dataset_a_folder_and_a_file_give_one_hash_also_after_the_hub_has_
             run(home, "finetune base part.jsonl --validation-data qa/test.jsonl --steps 4")
             with Client.of_home(home) as client:
                 hashes = [each["result"]["weights_sha256"] for each in client.jobs()]
+            hub.push("datasets/acme/web", {"train.csv": b"text\na\nbb\nccc\n"})
+            run(home, "tokenize acme/web --split train[1:] --tokenizer base --output tokens")
         finally:
             run(home, "down")
     assert hashes == hashes[:1] * 4
+    assert [len(document) for document in read_documents(tmp_path / "tokens")] == [3, 4]
 
 
 @pytest.mark.endurance
