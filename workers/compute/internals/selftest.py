@@ -143,6 +143,7 @@ FEATURES = (
             ".ops.composite.base": "_Grad",
             ".common": "jit_trace._jit_trace_begin",
             ".common.seed": "_KERNEL_SEED",
+            ".dataset.engine.iterators": "_transform_md_to_tensor",
             ".nn:Cell": "_init_flag _is_check_and_refresh _params",
         },
         {
