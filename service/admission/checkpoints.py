@@ -51,6 +51,8 @@ def explain_ignored_start(start: Checkpoint) -> list[Reason]:
     if "fast_forward" in head:  # the final weights; admission refuses the loop's other checkpoints
         return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of("resume_own_loop_ignores_source"))]
     status = head.get("resume") or {}
+    if status.get("problem") == compact(Code.HEARD_RESUME_MINDFORMERS):
+        return [Reason.of("resume_reruns_source", step=start.step, why=Reason.of(Code.HEARD_RESUME_MINDFORMERS))]
     has_sink_problem = status.get("problem") == compact(Code.HEARD_RESUME_SINK)  # 0.6.0 has only the problem
     if not status.get("is_sink", has_sink_problem):
         return []

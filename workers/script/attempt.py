@@ -78,6 +78,8 @@ class Attempt:
     """Returns whether the script's own handler has received a preemption notice."""
     upload_files: Callable[[], None] = lambda: None
     """Uploads the node's changes to the working directory, unless that is in a shared folder."""
+    delete_resume_files: Callable[[], None] = lambda: None
+    """Deletes what only a restart would need outside the storage, once the job has succeeded."""
     ruling: Ruling = field(init=False)
     """The combined rulings of earlier generations, and those that this rank has stored since."""
     hooks_ruling: Ruling = field(init=False)

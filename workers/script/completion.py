@@ -12,6 +12,7 @@ import time
 import msgspec
 
 from workers.common.errors import StorageError
+from workers.common.jobfolder.mindformers import LINKS_FOLDER
 from workers.common.messages.reason import Reason
 from workers.common.storage.artifacts.workspace import CONFLICTS, RESUME, Index, StoredWorkspace
 from workers.common.storage.checkpoints.lineage import put_result, result_key
@@ -66,7 +67,11 @@ def wait_for_key(storage: Storage, key: str, interval: float, deadline: float = 
 def _collect_outputs(attempt: Attempt) -> Index:
     """Return the nodes' merged files without the versions that only a restart would need, and log the conflicts."""
     merged = StoredWorkspace(attempt.storage, attempt.work.job).read_index()
-    index = {name: entry for name, entry in merged.items() if not name.startswith(RESUME)}
+    index = {
+        name: entry
+        for name, entry in merged.items()
+        if not name.startswith(RESUME) and LINKS_FOLDER not in name.split("/")
+    }
     names = sorted({name.split("/", 2)[2] for name in index if name.startswith(CONFLICTS)})
     if names:
         shown = ", ".join(map(repr, names[:MAX_CONFLICTS_SHOWN]))

@@ -42,6 +42,7 @@ from workers.script import hooks
 from workers.script.attempt import Attempt
 from workers.script.completion import await_completion, mark_ended, wait_for_markers
 from workers.script.fast_forward.loop import OwnLoop
+from workers.script.mindformers.trainers import MindFormers
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
 from workers.script.rendezvous import Rendezvous, reserve_port
@@ -136,6 +137,7 @@ def _join_generation(
     _set_up_script(folder, has_path="PATH" in work.environment)
     loop = OwnLoop(attempt, files, compiler, output)
     training.on_takeover = loop.end
+    MindFormers(attempt, training, files, gather).install()
     attempt.begin()
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training, loop))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
@@ -236,6 +238,7 @@ def _report_end(
     mark_ended(attempt)  # first, because the final save waits for the other ranks' scripts
     weights, checkpoint = loop.coordinator.save_final() or (weights, checkpoint)
     result = await_completion(attempt, weights, checkpoint)
+    attempt.delete_resume_files()
     attempt.channel.update_report(state="finished", result=result)
     return 0
 

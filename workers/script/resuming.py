@@ -83,7 +83,7 @@ class Resumer:
         self.is_exact = False
         self.apply_ruling()
         if call.is_sink:
-            self.problem = compact(Code.HEARD_RESUME_SINK)
+            self.problem = compact(Code.HEARD_RESUME_MINDFORMERS if call.is_mindformers else Code.HEARD_RESUME_SINK)
             self.is_left_alone = True
         elif joined < self._ranks:
             self.problem = self.problem or compact("heard_resume_independent_ranks")

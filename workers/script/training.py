@@ -82,11 +82,14 @@ class Training:
         self._is_skipped = False
         self._is_compiled = False
         self._has_sink = False
+        self._may_be_elastic = False
         self._saved_step = attempt.step
         self._saved_at = time.monotonic()
         self._save_request = SaveRequest()
         self.is_under_way = False
         """Whether a stop request will be handled after the next step."""
+        self.is_delegated = False
+        """Whether MindFormers saves and resumes the training, and reports its steps."""
         self.on_takeover: Callable[[], None] = lambda: None
         """Called first by each hook. It must not return while an own loop's checkpoint is being written."""
 
@@ -110,6 +113,7 @@ class Training:
         self._attempt.has_hooks = True
         self._call = call
         self._has_sink |= call.is_sink
+        self._may_be_elastic = not self._places and not call.is_mindformers  # an elastic script makes one call
         self._is_compiled = False
         resumption = self._resumer.enter(len(self._places), call, self._job_step, self._joined())
         self._job_step = self._resumer.job_step
@@ -177,6 +181,34 @@ class Training:
         self._report_start()
         self.is_under_way = True
         return self._job_step
+
+    def delegate(self, cells: Sequence[Any], step: int, steps_total: int) -> None:
+        """Start a training of MindFormers at a step. Muster saves only the final state of the cells."""
+        self._take_over()
+        self._cells.add(*cells)
+        self._resumer.problem = compact(Code.HEARD_RESUME_MINDFORMERS)
+        self._resumer.is_left_alone = True
+        self._has_sink = True
+        self._job_step = step
+        self._steps_total = steps_total
+        self._report_start()
+        self._attempt.channel.update_report(steps_total=steps_total, entered=step, step=step, applied=step)
+        self.is_delegated = True
+        self.is_under_way = True
+
+    def end_delegated_step(self, step: int, epoch: int, metrics: Mapping[str, float], save: Callable[[], None]) -> None:
+        """Report a step of MindFormers. If the job must stop, call `save` on all ranks, and raise Stopped."""
+        attempt = self._attempt
+        self._reports += 1
+        self._job_step = step
+        attempt.report_step(step, epoch, metrics)
+        if step >= self._steps_total:
+            self.is_under_way = False
+            return
+        request = RankRequest(stop=attempt.channel.newest_plan() > attempt.plan.generation)
+        if self._agreement.exchange(self._reports, request, time.monotonic()).stop:
+            save()
+            self._stop()
 
     def report_skipped_batches(self, batches: int) -> None:
         """Show the hang detector that consumed batches are being read again."""
@@ -461,8 +493,7 @@ class Training:
         if self._resumer.is_left_alone:
             text = compact("heard_resume_left_alone", problem)
         elif self._reruns(problem):
-            may_be_elastic = len(self._places) == 1  # an elastic script makes one call
-            text = compact(Code.HEARD_RESUME_RERUNS_CALL if may_be_elastic else Code.HEARD_RESUME_RERUNS, problem)
+            text = compact(Code.HEARD_RESUME_RERUNS_CALL if self._may_be_elastic else Code.HEARD_RESUME_RERUNS, problem)
         elif problem or seeks_inexactly:
             text = compact("heard_resume_inexact", problem or compact("heard_resume_seeks"))
         elif not self._places:

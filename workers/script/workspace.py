@@ -63,7 +63,7 @@ def guard_checkpoints(attempt: Attempt, files: FileTracker) -> None:
     run = SavedFile("", attempt.plan.generation, attempt.rank, len(attempt.plan.members), 0, 0)
     nodes = list_nodes(attempt.plan)
     remote = {rank for rank, node in enumerate(nodes) if attempt.storage.is_remote and node != nodes[attempt.rank]}
-    attempt.keeper = CheckpointKeeper(files, run, attempt, warn, lambda: _read_reached_step(attempt), remote)
+    attempt.keeper = CheckpointKeeper(files, run, attempt, warn, lambda: read_reached_step(attempt), remote)
     sys.addaudithook(attempt.keeper.observe_event)
 
 
@@ -78,7 +78,7 @@ def release_checkpoints(attempt: Attempt) -> None:
     attempt.keeper.finish()
 
 
-def _read_reached_step(attempt: Attempt) -> int:
+def read_reached_step(attempt: Attempt) -> int:
     """Return the furthest step that an earlier attempt has reported."""
     entries = read_summaries(attempt.storage, attempt.work.job)
     return max([attempt.start.step, *(entry.ended for entry in entries if isinstance(entry, Seal))])

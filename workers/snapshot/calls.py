@@ -49,6 +49,11 @@ class Call:
         """The number of steps that the call asks for."""
         return self.epochs * self.start.batches - self.start.steps
 
+    @property
+    def is_mindformers(self) -> bool:
+        """Whether the training cell is one of MindFormers, which `--elastic` refuses."""
+        return any(type(cell).__module__.startswith("mindformers.wrapper") for cell in self.cells)
+
 
 @dataclass(frozen=True, slots=True)
 class Resumption:

@@ -34,6 +34,8 @@ FAST_FORWARD_CODES = frozenset(
     }
 )
 """Decisions that come with the checkpoints of an own loop."""
+MINDFORMERS_CODES = frozenset({Code.MINDFORMERS_TRAINS, Code.MINDFORMERS_SAVED})
+"""Events with the step of MindFormers' newest complete checkpoint."""
 PRINT_DELAY_FACTOR = 1.5
 PRINT_DELAY_STEPS = 16
 """A loop that prints at time intervals, as tqdm does, may print its first step this much later than in another run."""
@@ -172,6 +174,8 @@ def find_continuation(
     resumed = _continue_from_checkpoint(spec, reached_step, checkpoint)
     if not spec.is_plain_script:
         return resumed
+    if latest := next((each.text for each in decisions if kinds_in(each.text) & MINDFORMERS_CODES), None):
+        return _continue_mindformers(spec, reached_step, latest)
     decisions = [each for each in decisions if kind_of(each.text) not in PROOF_CODES]
     if checkpoint is not None:  # only hooks save, so the script had just not reached its training call yet
         decisions = [each for each in decisions if Code.HEARD_RESUME_OWN_LOOP not in kinds_in(each.text)]
@@ -228,6 +232,13 @@ def _continue_from_checkpoint(spec: JobSpec, reached_step: int, checkpoint: Late
         return Continuation(Source.BEGINNING, 0, reached_step, keeps_progress=False)
     first = spec.start_from.step if isinstance(spec.start_from.step, int) else None  # this checkpoint has no row
     return Continuation(Source.CHECKPOINT, first, reached_step, keeps_progress=True, clone_step=first)
+
+
+def _continue_mindformers(spec: JobSpec, reached_step: int, event: Reason) -> Continuation:
+    step = int(get_argument(get_argument(event, "decision") or event, "step"))
+    warning = get_argument(event, "limit") if spec.min_ranks < spec.max_ranks else NOTHING
+    source = Source.CHECKPOINT if step else Source.BEGINNING
+    return Continuation(source, step, reached_step, keeps_progress=step > 0, rescale_warning=warning)
 
 
 def _is_fast_forwarded(decisions: Sequence[ResumeDecision]) -> bool:

@@ -42,6 +42,7 @@ ERROR_SECTIONS = {
     "fast_forward.json": "Fast-forward of custom training loops",
     "elastic.json": "Elastic scripts",
     "launch.json": "`muster launch`",
+    "mindformers.json": "MindFormers",
     "finetuning.json": "Fine-tuning: models, weights and text data",
     "pretraining.json": "Pretraining: mixtures, requests and branches",
     "tokens.json": "Token files and tokenization",

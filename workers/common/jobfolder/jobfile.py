@@ -26,6 +26,7 @@ from workers.common.jobfolder.aliases import (
     rename_aliases,
 )
 from workers.common.jobfolder.command import apply_command, parse_command
+from workers.common.jobfolder.mindformers import explain_mindformers_path, is_mindformers_config
 from workers.common.messages.reason import Reason
 
 MAX_JOB_FILE_CHARACTERS = 1 << 20
@@ -52,18 +53,23 @@ def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
     file = path
     if path.is_dir():
         file = next((path / name for name in NAMES if (path / name).exists()), path / NAMES[0])
+    if (file == path or not file.exists()) and (why := explain_mindformers_path(path)):
+        raise ValueError(why)
     if file.suffix == ".py":
         raise ValueError(
             f"{file} is a Python file; pass a folder with a job.yaml, or run an unmodified script with `muster run`"
         )
     try:
-        return parse_job_file(decode_text(file.read_bytes())), file.parent
+        text = decode_text(file.read_bytes())
+        if not is_mindformers_config(text):
+            return parse_job_file(text), file.parent
     except FileNotFoundError as error:
         raise ValueError(f"{file} does not exist; a job is a folder with a job.yaml and its program") from error
     except OSError as error:
         raise ValueError(f"{file} cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise ValueError(f"{file} {error}") from error
+    raise ValueError(Reason.of("mindformers_config", path=file))
 
 
 def of_script(script: Path, arguments: Sequence[str], ranks: int, code: Path | None) -> tuple[dict[str, Any], Path]:

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
-from mindspore.train import ModelCheckpoint
+from mindspore.train import LambdaCallback, Model, ModelCheckpoint
 
 from workers.compute.internals import training_loop
 from workers.compute.internals.training_loop import CHECKPOINT_DIRECTORY, CHECKPOINT_PREFIX
@@ -70,6 +70,9 @@ class Prefixes:
 
 class Training(Protocol):
     """Receives the progress of training calls, and decides where they start."""
+
+    is_delegated: bool
+    """Whether the calls run unchanged, because a framework saves and resumes them."""
 
     @property
     def wants_state(self) -> bool:
@@ -291,7 +294,7 @@ def watch(training: Training, compiler: Compiler, recall_prefix: Callable[[str, 
     def intercept(process: Callable[..., None], *, is_sink: bool) -> Callable[..., None]:
         @functools.wraps(process)
         def intercepted(*args: Any, **kwargs: Any) -> None:
-            if running:  # a callback trains another model, which is part of that callback's work
+            if running or training.is_delegated:  # a model that a callback trains is part of that callback's work
                 process(*args, **kwargs)
                 return
             bound = inspect.signature(process).bind(*args, **kwargs)
@@ -305,3 +308,17 @@ def watch(training: Training, compiler: Compiler, recall_prefix: Callable[[str, 
         return intercepted
 
     training_loop.wrap_loops(intercept)
+
+
+def observe_train(begin: Callable[[dict[str, Any], tuple[Any, ...]], Callable[[Any], None] | None]) -> None:
+    """Pass the arguments and cells of the next `Model.train` call to `begin`, and call its result after each step."""
+    train = Model.train
+
+    def observed(model: Model, *args: Any, **kwargs: Any) -> None:
+        Model.train = train
+        arguments = inspect.signature(train).bind(model, *args, **kwargs).arguments
+        if end_step := begin(arguments, training_loop.list_trained_cells(model)):
+            arguments["callbacks"] = [*arguments["callbacks"], LambdaCallback(on_train_step_end=end_step)]
+        train(**arguments)
+
+    Model.train = observed

@@ -1,12 +1,14 @@
 """In-process execution of a script or module as `__main__`, with its working directory and import path."""
 
 import builtins
+import importlib.util
 import linecache
 import os
 import random
 import runpy
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
@@ -65,6 +67,28 @@ def run(argv: Sequence[str], folder: Path) -> None:
     sys.argv = [*argv]
     sys.path[0] = str(path.parent)
     exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
+
+
+def after_import(name: str, hook: Callable[[ModuleType], None]) -> None:
+    """Call `hook` once the script has imported a module, before its `from` statement takes a name from that."""
+
+    class Finder:
+        def find_spec(self, fullname: str, *_: object) -> ModuleSpec | None:
+            if fullname != name:
+                return None
+            sys.meta_path.remove(self)
+            spec = importlib.util.find_spec(name)
+            if spec is not None and spec.loader is not None:
+                execute = spec.loader.exec_module
+
+                def execute_and_hook(module: ModuleType) -> None:
+                    execute(module)
+                    hook(module)
+
+                spec.loader.exec_module = execute_and_hook  # type: ignore[method-assign]
+            return spec
+
+    sys.meta_path.insert(0, Finder())
 
 
 def list_modules() -> dict[str, ModuleType]:

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.jobfolder.mindformers import explain_mindformers_path
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoints.lineage import revisions_folder
@@ -68,6 +69,8 @@ class ModelSource:
     ) -> PretrainedModel:
         name = repository.name
         path = Path(self.base or "", os.path.expanduser(name))
+        if name and path.is_absolute() and (why := explain_mindformers_path(path)):
+            raise ProgramError(why)
         if name and path.is_absolute() and os.path.isdir(path):
             if revision:
                 raise ProgramError(Reason.of("hub_folder_revision", model=name, revision=revision))

@@ -158,3 +158,14 @@ def test_an_own_loop_that_has_stopped_saving_continues_from_its_last_checkpoint(
     assert {"loses_steps", "heard_resume_ranks_apart"} <= kinds_in(found.describe_stop())
     saves_again = ResumeDecision(False, saves.text, at(30))
     assert find_continuation(script(), 90, SAVED, [saves_again, ends, saves]).is_resumable
+
+
+@pytest.mark.parametrize(("ranks", "warns"), [(Ranks(initial=2, min=2), False), (Ranks(initial=2, min=1), True)])
+def test_mindformers_continues_from_its_latest_checkpoint_also_during_a_slow_startup(ranks, warns):
+    limit = Reason.of("mindformers_rank_limit", setting="use_legacy_format: True", ranks=2)
+    saved = Reason.of("mindformers_with_limit", decision=Reason.of("mindformers_saved", step=25), limit=limit)
+    spec = script().model_copy(update={"ranks": ranks})
+    found = find_continuation(spec, 30, None, [OWN_LOOP, ResumeDecision(False, saved, at(1))])
+    assert has_code(found.describe(), "loses_steps", first=26, last=30)
+    assert (found.is_resumable, found.clone_step) == (True, None)
+    assert found.describe_stop() == (limit if warns else "")

@@ -1,0 +1,167 @@
+"""`run_mindformer.py` continues from MindFormers' own checkpoints, shown with a stand-in for MindFormers."""
+
+import json
+import shutil
+
+import pytest
+
+from service.control.state.continuation import ResumeDecision, find_continuation
+from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
+from tests.support.builders import at
+from tests.support.eventually import eventually
+from tests.unit.service.control.test_scripts import script
+from workers.common.messages.reason import Reason
+
+pytestmark = pytest.mark.mindspore
+
+STAND_IN = ROOT / "tests/programs/scripts/mindformers"
+PRETRAINED = {"weight": 7, "moment": 11, "step": 2}
+GRAPH = {
+    "run_mode": "finetune",
+    "output_dir": "output",
+    "load_checkpoint": "pretrained.safetensors",
+    "use_parallel": True,
+    "use_legacy_format": True,
+    "runner_config": {"sink_mode": True, "batch_size": 1, "gradient_accumulation_steps": 2},
+    "parallel_config": {"data_parallel": 2, "model_parallel": 1, "context_parallel": 1, "pipeline_stage": 1},
+    "parallel": {"parallel_mode": 1, "dataset_strategy": [[2, 1]]},
+    "train_dataset": {"data_loader": {"type": "HFDataLoader"}},
+    "callbacks": [{"type": "CheckpointMonitor"}],
+}
+ONE_RANK = GRAPH | {
+    "use_parallel": False,
+    "runner_config": GRAPH["runner_config"] | {"batch_size": 2},
+    "parallel_config": GRAPH["parallel_config"] | {"data_parallel": 1},
+    "parallel": {"dataset_strategy": [[1, 1]]},
+}
+PYNATIVE = {
+    "checkpoint": {
+        "enable_save": True,
+        "save_path": "output",
+        "save_interleaved_steps": 2,
+        "load_path": "pretrained.safetensors",
+        "no_load_optim": True,
+    },
+    "training": {"steps": 9, "global_batch_size": 4, "local_batch_size": 1},
+    "parallelism": {},
+    "train_dataset": {"dataloader": {"type": "HFDataLoader"}},
+}
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with fork_servers(tmp_path_factory.mktemp("forks")) as found:
+        yield found
+
+
+@pytest.fixture
+def new_job(servers, tmp_path):
+    def create(config, ranks=1, **fields):
+        mode = ("--mode", "1") if "training" in config else ()
+        job = Job(servers, tmp_path, "", ranks, script=("run_mindformer.py", "--config", "job.yaml", *mode), **fields)
+        shutil.copytree(STAND_IN, job.workdir, dirs_exist_ok=True)
+        (job.workdir / "job.yaml").write_text(json.dumps(config))
+        (job.workdir / "pretrained.safetensors").write_text(json.dumps(PRETRAINED))
+        return job
+
+    return create
+
+
+def train(steps, moment=0):
+    """Return the weight after these steps with a global batch size of 4, from the pretrained one."""
+    weight = PRETRAINED["weight"]
+    for step in range(steps):
+        moment = (3 * moment + sum(range(4 * step, 4 * step + 4))) % 10007
+        weight = (5 * weight + moment) % 10007
+    return weight
+
+
+def read_weight(job):
+    return int((job.workdir / "result.txt").read_text())
+
+
+def continuation(job):
+    decisions = [ResumeDecision(each.kind == "rerun", Reason(each.name, each.name_parts), at(0)) for each in job.events]
+    return find_continuation(script(), job.report.step, None, decisions[::-1])
+
+
+def fail(job):
+    with job.launch() as ([rank, *_], _):
+        return eventually(lambda: rank.report.failure, TIMEOUT_SECONDS)
+
+
+def test_a_fine_tuning_job_pauses_without_loss_and_rescales_with_its_global_batch(new_job):
+    job = new_job(GRAPH | {"checkpoint": {"load_path": "pretrained.safetensors", "no_load_optim": True}}, 2)
+    job.run("pause", "step-4")
+    paused = continuation(job)
+    assert paused.step == job.report.step == 4
+    assert paused.is_resumable
+    job.ranks = 1
+    job.run()
+    assert read_weight(job) == train(10)
+    assert (job.report.entered, job.report.steps_total, job.report.result.steps) == (paused.step, 10, 10)
+    assert job.report.result.weights_sha256
+    assert "parallel_config.data_parallel=1, runner_config.batch_size=2" in job.notes[0]
+    assert not list(job.workdir.glob("output/checkpoint/.*"))
+
+
+def test_a_legacy_checkpoint_outlives_its_deletion_and_needs_its_ranks(new_job):
+    job = new_job(GRAPH, 2).run("kill", "save-6")
+    assert not list(job.workdir.glob("output/checkpoint/rank_1/*.safetensors"))
+    job.ranks = 1
+    failure = fail(job)
+    assert failure.kind == "storage"
+    assert "use_legacy_format: True" in failure.summary
+    assert "muster scale JOB 2" in failure.summary
+    job.ranks = 2
+    assert job.run().report.entered == 3
+    assert read_weight(job) == train(10)
+
+
+def test_neither_another_run_s_checkpoint_nor_a_half_written_one_is_loaded(new_job):
+    """The job continues another with new data, whose position must not be reset again."""
+    job = new_job(ONE_RANK | {"use_legacy_format": False, "resume_training": True, "ignore_data_skip": True})
+    other = job.workdir / "output/checkpoint/iteration_00000009"
+    other.mkdir(parents=True)
+    (other / "net-model-0000000-0000001.safetensors").write_text(json.dumps(PRETRAINED | {"step": 9}))
+    other.with_name("latest_checkpointed_iteration.txt").write_text("9")
+    job.run("kill", "save-5")
+    job.run("kill", "save-8")
+    assert job.run().report.entered == 5
+    assert read_weight(job) == train(8, PRETRAINED["moment"])
+
+
+def test_a_resume_with_another_global_batch_is_refused(new_job):
+    job = new_job(ONE_RANK).run("kill", "step-5")
+    changed = ONE_RANK | {"runner_config": GRAPH["runner_config"]}
+    (job.workdir / "job.yaml").write_text(json.dumps(changed))
+    assert fail(job).summary == Reason.of("mindformers_mismatch", name="global_batch_size", found=2, expected=4)
+
+
+def test_the_pynative_trainer_resumes_in_a_later_epoch(new_job):
+    undisturbed = new_job(PYNATIVE, name="undisturbed").run()
+    job = new_job(PYNATIVE).run("kill", "save-6")
+    job.run("pause", "step-7")
+    assert job.run().report.entered == 7
+    assert read_weight(job) == read_weight(undisturbed)
+    assert (job.report.steps_total, job.report.result.steps) == (9, 9)
+
+
+def test_the_pynative_trainer_may_not_drop_samples(new_job):
+    job = new_job(PYNATIVE | {"training": PYNATIVE["training"] | {"local_batch_size": 3}})
+    assert fail(job).summary == Reason.of("mindformers_batch_not_divisible", batch=4, replicas=1, local=3)
+
+
+@pytest.mark.parametrize("later_resume", ["script", "auto"])
+def test_a_job_that_has_trained_without_the_hooks_is_left_alone(new_job, later_resume):
+    """Release 0.6.0 has no hooks, like `resume: script`."""
+    job = new_job(ONE_RANK, resume="script").run("pause", "step-5")
+    job.fields["resume"] = later_resume
+    job.run("kill", "step-5")
+    assert [each.kind for each in job.events if "MindFormers trains" in each.name] == []
+    assert not list(job.workdir.glob("output/checkpoint/.*"))
+
+
+def test_a_checkpoint_without_optimizer_state_is_not_resumed(new_job):
+    job = new_job(ONE_RANK | {"checkpoint": {"no_save_optim": True}}).run()
+    assert job.notes == [Reason.of("mindformers_not_resumed", setting="no_save_optim: True")]

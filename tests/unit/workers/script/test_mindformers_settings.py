@@ -1,0 +1,93 @@
+"""The settings that keep MindFormers' global batch size, and the recognition of its files."""
+
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+
+from tests.support.messages import pattern
+from workers.common.errors import ProgramError
+from workers.common.jobfolder.jobfile import read_spec
+from workers.common.wire.hub_access import HubAccess
+from workers.script.mindformers.settings import find_graph_rank_limit, resize
+from workers.weights.pretrained.hub import ModelSource
+
+Config = runpy.run_path(Path(__file__).parents[3] / "programs/scripts/mindformers/mindformers/config.py")["Config"]
+GRAPH_YAML = "run_mode: train\nparallel_config:\n  data_parallel: &dp 2\nparallel:\n  dataset_strategy: [[*dp, 1]]\n"
+PYNATIVE_YAML = "training:\n  steps: 10\ntrain_dataset:\n  dataloader: {}\n"
+
+
+def build_config(batch=1, accumulation=1, tensor=1, stages=1, **fields):
+    layout = Config(
+        data_parallel=4, model_parallel=tensor, context_parallel=1, pipeline_stage=stages, micro_batch_num=4
+    )
+    runner = Config(batch_size=batch, gradient_accumulation_steps=accumulation)
+    parallel = Config(parallel_mode=1, dataset_strategy=[[4, 1], [4, 1, 1, 1]])
+    return Config(use_parallel=True, parallel_config=layout, runner_config=runner, parallel=parallel, **fields)
+
+
+@pytest.mark.parametrize(
+    ("config", "ranks", "expected"),
+    [
+        (build_config(batch=2, accumulation=3), 2, (2, 4, 3)),
+        (build_config(batch=2, accumulation=3), 3, (3, 8, 1)),
+        (build_config(accumulation=8, tensor=2), 16, (8, 1, 4)),
+        (build_config(accumulation=8, stages=2), 16, (8, 1, 2)),  # a pipeline ignores accumulation
+    ],
+)
+def test_another_rank_count_keeps_the_global_batch(config, ranks, expected):
+    replicas, batch, count = expected
+    is_pipelined = config.parallel_config.pipeline_stage > 1
+    assert resize(config, ranks) == {
+        "parallel_config.data_parallel": replicas,
+        "runner_config.batch_size": batch,
+        "parallel_config.micro_batch_num" if is_pipelined else "runner_config.gradient_accumulation_steps": count,
+        "parallel.dataset_strategy": [[replicas, 1], [replicas, 1, 1, 1]],
+    }
+
+
+@pytest.mark.parametrize(
+    ("config", "counts"),
+    [
+        (build_config(), [1, 2, 4]),
+        (build_config(tensor=2), [2, 4, 8]),
+        (build_config(stages=4), [4, 8, 16]),  # more replicas would leave fewer micro-batches than stages
+        (build_config(lr_scale=True), [4]),
+    ],
+)
+def test_other_rank_counts_do_not_fit(config, counts):
+    assert [ranks for ranks in range(1, 65) if resize(config, ranks) is not None] == counts
+
+
+@pytest.mark.parametrize(("loader", "limit"), [("HFDataLoader", ""), ("MindDataset", "type: MindDataset")])
+def test_a_loader_with_contiguous_shards_prevents_a_rescale(loader, limit):
+    assert find_graph_rank_limit(build_config(train_dataset=Config(data_loader=Config(type=loader)))) == limit
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "given", "code"),
+    [
+        ("qwen3.yaml", GRAPH_YAML, "qwen3.yaml", "mindformers_config"),
+        ("qwen3.yaml", PYNATIVE_YAML, "qwen3.yaml", "mindformers_config"),
+        ("qwen3.yaml", "base_config: base.yaml\nseed: 1\n", "qwen3.yaml", "mindformers_config"),
+        ("checkpoint/latest_checkpointed_iteration.txt", "5", "", "mindformers_checkpoint"),
+        ("iteration_00000005/common.json", "{}", "iteration_00000005", "mindformers_checkpoint"),
+        ("rank_0/qwen3_rank_0-5_1.safetensors", "", "", "mindformers_checkpoint"),
+        ("qwen3_rank_0-5_1.ckpt", "", "qwen3_rank_0-5_1.ckpt", "mindformers_checkpoint"),
+    ],
+)
+def test_a_file_of_mindformers_is_named_as_a_job_or_a_model(tmp_path, file, text, given, code):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(text)
+    message = pattern(code, path=re.escape(str(tmp_path / given)))
+    with pytest.raises(ValueError, match=message):
+        read_spec(tmp_path / given)
+    with pytest.raises(ProgramError, match=message):
+        ModelSource(HubAccess()).fetch(tmp_path / given)
+
+
+def test_a_folder_s_job_yaml_may_be_of_mindformers(tmp_path):
+    (tmp_path / "job.yaml").write_text(GRAPH_YAML)
+    with pytest.raises(ValueError, match=pattern("mindformers_config")):
+        read_spec(tmp_path)

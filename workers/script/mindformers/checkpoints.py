@@ -1,0 +1,109 @@
+"""The complete checkpoints that a job's own runs of MindFormers have saved.
+
+The output folder cannot tell which those are: it may have another run's checkpoints and half-written ones, and
+MindFormers may delete its only checkpoint before it writes the next. So an audit hook notices the moment at which
+MindFormers declares a checkpoint complete, and hard-links its files into a folder of the job.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from workers.common.jobfolder.mindformers import COMMON_FILE, META_FILE, TRACKER_FILE
+from workers.snapshot.files import FileTracker
+from workers.snapshot.keeping import resolve_target
+from workers.snapshot.saves import MINDSPORE_SUFFIXES
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class Saved:
+    """A checkpoint in the job's folder, whose name is STEP-RANKS-GENERATION."""
+
+    step: int
+    ranks: int
+    path: Path
+
+
+def list_saved(folder: Path) -> list[Saved]:
+    """Return the complete and incomplete checkpoints, oldest first."""
+    names = {path: path.name.split("-") for path in folder.glob("[0-9]*-*-*")}
+    return sorted(Saved(int(step), int(ranks), path) for path, (step, ranks, _) in names.items())
+
+
+def find_newest(folder: Path, *, is_legacy: bool) -> Saved | None:
+    """Return the newest complete checkpoint. Each rank links its own part of a legacy one, and rank 0 all of others."""
+    for saved in reversed(list_saved(folder)):
+        if len(list(saved.path.glob("*.done"))) == (saved.ranks if is_legacy else 1):
+            return saved
+    return None
+
+
+@dataclass(slots=True)
+class Linker:
+    """Links the checkpoints that one rank completes."""
+
+    folder: Path
+    files: FileTracker
+    rank: int
+    ranks: int
+    generation: int
+    steps_total: int
+    sink_size: int = 1
+    has_rank_folders: bool = True
+    """MindFormers loads from a folder named `rank_0` only with `use_parallel`."""
+    linked_step: int = 0
+    _iteration: Path | None = None
+
+    def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
+        """Handle an audit event; see `sys.addaudithook`."""
+        if event == "open" and str(args[0]).endswith(TRACKER_FILE) and args[2] & os.O_WRONLY and self._iteration:
+            self._link(int(self._iteration.name.removeprefix("iteration_")), list(self._iteration.iterdir()), "")
+            self._iteration = None
+        elif event == "os.rename":
+            self._observe_rename(args[0], Path(resolve_target(args[1], args[3])))
+        elif event == "os.remove" and str(args[0]).endswith(MINDSPORE_SUFFIXES):
+            with contextlib.suppress(OSError):  # MindSpore makes a file write-only to delete it, and so its link too
+                path = Path(resolve_target(args[0], args[1]))
+                path.chmod(path.stat().st_mode | stat.S_IRUSR)
+
+    def _observe_rename(self, source: str, target: Path) -> None:
+        if target.name == COMMON_FILE and target.parent.name.startswith("iteration_"):
+            self._iteration = target.parent
+        elif target.name == META_FILE and target.parent.name == f"rank_{self.rank}":
+            meta = json.loads(Path(source).read_text())
+            file = target.with_name(meta["last_ckpt_file"])
+            step = (meta["last_epoch"] - 1) * self.sink_size + meta["last_step"]  # each sink counts as an epoch
+            if file.exists():  # an asynchronous save may still be under way
+                self._link(step, [file], target.parent.name if self.has_rank_folders else "")
+
+    def _link(self, step: int, paths: list[Path], subfolder: str) -> None:
+        if not self.linked_step < step < self.steps_total:  # `Model.train` refuses to resume with no step left
+            return
+        saved = self.folder / f"{step}-{self.ranks}-{self.generation}"
+        with self.files.suspended():
+            (saved / subfolder).mkdir(parents=True, exist_ok=True)
+            for path in paths:
+                try:
+                    os.link(path, saved / subfolder / path.name)
+                except OSError:  # a file system without hard links
+                    shutil.copyfile(path, saved / subfolder / path.name)
+            (saved / f"{self.rank}.done").touch()
+        self.linked_step = step
+
+    def delete_before(self, step: int) -> None:
+        """Delete the links of earlier checkpoints."""
+        with self.files.suspended():
+            for saved in list_saved(self.folder):
+                if saved.step < step:
+                    shutil.rmtree(saved.path, ignore_errors=True)
+
+    def delete_all(self) -> None:
+        """Delete the job's folder, and its parent unless another job uses that."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            self.folder.parent.rmdir()

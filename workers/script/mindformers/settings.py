@@ -1,0 +1,117 @@
+"""Decisions about a MindFormers configuration. That of the graph trainer gives None for any absent key."""
+
+import math
+import os
+from typing import Any
+
+from workers.script.mindformers.checkpoints import Saved
+
+Settings = dict[str, Any]
+"""Values by dotted key."""
+SEMI_AUTO_PARALLEL = (1, "SEMI_AUTO_PARALLEL")
+STRIDED_LOADERS = ("BlendedMegatronDatasetDataLoader", "HFDataLoader")
+"""These give every n-th sample to a replica, so a step has the same samples on any number of replicas."""
+
+
+def count_replica_ranks(config: Any) -> int:
+    """Return the ranks of one data-parallel replica."""
+    layout = config.parallel_config
+    return int(layout.model_parallel * layout.context_parallel * layout.pipeline_stage)
+
+
+def is_sharded(config: Any) -> bool:
+    """Return whether `parallel_config` determines the number of ranks."""
+    return bool(config.use_parallel) and config.parallel.parallel_mode in SEMI_AUTO_PARALLEL
+
+
+def resize(config: Any, ranks: int) -> Settings | None:
+    """Return the changes that keep the global batch on this number of ranks, or None if there are none that do.
+
+    `batch_size` changes first. Each micro-batch then has the same samples over all replicas, so tokens keep their
+    weights in the loss. Fewer micro-batches are the last resort.
+    """
+    layout = config.parallel_config
+    runner = config.runner_config
+    replicas, spare_ranks = divmod(ranks, count_replica_ranks(config))
+    if spare_ranks:
+        return None
+    if replicas == layout.data_parallel:
+        return {}
+    is_pipelined = layout.pipeline_stage > 1
+    count_key = "parallel_config.micro_batch_num" if is_pipelined else "runner_config.gradient_accumulation_steps"
+    count = config.get_value(count_key) or 1
+    samples, spare_samples = divmod(layout.data_parallel * runner.batch_size * count, replicas)
+    new_count = math.gcd(samples, count)
+    if spare_samples or new_count < layout.pipeline_stage or config.lr_scale:  # `lr_scale` multiplies by the ranks
+        return None
+    settings: Settings = {"parallel_config.data_parallel": replicas, "runner_config.batch_size": samples // new_count}
+    if isinstance(strategy := config.parallel.dataset_strategy, list):
+        settings["parallel.dataset_strategy"] = [[replicas, *rest] for _, *rest in strategy]
+    return settings | {count_key: new_count}
+
+
+def resume(config: Any, saved: Saved, legacy_file: str, data_position: int) -> Settings:
+    """Return the settings that load the weights, optimizer state and data position of a checkpoint.
+
+    They replace those that name the job's initial weights. `legacy_file` is empty for the new format.
+    """
+    settings: Settings = {"load_checkpoint": str(saved.path), "resume_training": True, "auto_trans_ckpt": False}
+    settings["load_ckpt_format"] = legacy_file.rpartition(".")[2] or "safetensors"
+    if legacy_file and config.use_parallel:
+        settings["resume_training"] = legacy_file
+    elif legacy_file:
+        settings["load_checkpoint"] = str(saved.path / legacy_file)
+    if legacy_file:
+        settings["remove_redundancy"] = any(each.get("remove_redundancy") for each in config.callbacks)
+    if config.checkpoint:  # this section takes precedence
+        settings |= {"checkpoint.load_path": str(saved.path), "checkpoint.no_load_optim": False}
+    if config.ignore_data_skip or config.data_skip_steps:
+        settings |= {"ignore_data_skip": False, "data_skip_steps": data_position}
+    return settings
+
+
+def find_graph_obstacle(config: Any) -> str:
+    """Return the setting because of which Muster cannot resume the graph trainer, once that has converted them."""
+    if config.checkpoint is None:
+        return "MindFormers < 2.0"
+    monitor = config.monitor_config
+    callbacks = [each["type"] for each in config.callbacks]
+    return _select_first(
+        {
+            "callbacks without CheckpointMonitor": "CheckpointMonitor" not in callbacks,
+            "no_save_optim: True": config.checkpoint.no_save_optim and not config.use_legacy_format,
+            "streaming: True": config.get_value("train_dataset.data_loader.streaming"),
+            # With these, MindFormers selects the checkpoint itself.
+            "health_checkpoint": monitor and monitor.get_value("health_checkpoint.embedding_local_norm_threshold"),
+            "MS_ENABLE_TFT": os.environ.get("MS_ENABLE_TFT"),
+        }
+    )
+
+
+def find_pynative_obstacle(config: Any) -> str:
+    """Return the setting because of which Muster cannot resume the PyNative trainer."""
+    return _select_first(
+        {
+            "enable_save: False": not config.checkpoint.enable_save,
+            "no_save_optim: True": config.checkpoint.no_save_optim,
+            "streaming: True": getattr(config.train_dataset.dataloader, "streaming", False),
+        }
+    )
+
+
+def find_graph_rank_limit(config: Any) -> str:
+    """Return the setting because of which the graph trainer's checkpoints need their own number of ranks."""
+    loader = config.get_value("train_dataset.data_loader.type")
+    return _select_first(
+        {
+            "use_parallel: False": not config.use_parallel,
+            f"parallel_mode: {config.parallel.parallel_mode}": not is_sharded(config),
+            "use_legacy_format: True": config.use_legacy_format,
+            "lr_scale: True": config.lr_scale,
+            f"type: {loader}": loader not in STRIDED_LOADERS and not config.parallel.full_batch,
+        }
+    )
+
+
+def _select_first(conditions: dict[str, Any]) -> str:
+    return next((name for name, holds in conditions.items() if holds), "")
