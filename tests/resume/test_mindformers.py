@@ -11,6 +11,8 @@ from tests.support.builders import at
 from tests.support.eventually import eventually
 from tests.unit.service.control.test_scripts import script
 from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Cadence
+from workers.common.wire.reports import RankReport
 
 pytestmark = pytest.mark.mindspore
 
@@ -155,7 +157,8 @@ def test_the_pynative_trainer_may_not_drop_samples(new_job):
 @pytest.mark.parametrize("later_resume", ["script", "auto"])
 def test_a_job_that_has_trained_without_the_hooks_is_left_alone(new_job, later_resume):
     """Release 0.6.0 has no hooks, like `resume: script`."""
-    job = new_job(ONE_RANK, resume="script").run("pause", "step-5")
+    job = new_job(ONE_RANK, resume="script", checkpoint=Cadence(0, 0)).run("kill", "step-5")
+    job.report = RankReport(step=4)  # the last report may have been lost with the rank
     job.fields["resume"] = later_resume
     job.run("kill", "step-5")
     assert [each.kind for each in job.events if "MindFormers trains" in each.name] == []

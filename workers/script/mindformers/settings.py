@@ -9,7 +9,7 @@ from workers.script.mindformers.checkpoints import Saved
 Settings = dict[str, Any]
 """Values by dotted key."""
 SEMI_AUTO_PARALLEL = (1, "SEMI_AUTO_PARALLEL")
-STRIDED_LOADERS = ("BlendedMegatronDatasetDataLoader", "HFDataLoader")
+STRIDED_LOADERS = ("BlendedMegatronDatasetDataLoader", "HFDataLoader", "MindDataset")
 """These give every n-th sample to a replica, so a step has the same samples on any number of replicas."""
 
 

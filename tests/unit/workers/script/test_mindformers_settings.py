@@ -60,8 +60,8 @@ def test_other_rank_counts_do_not_fit(config, counts):
     assert [ranks for ranks in range(1, 65) if resize(config, ranks) is not None] == counts
 
 
-@pytest.mark.parametrize(("loader", "limit"), [("HFDataLoader", ""), ("MindDataset", "type: MindDataset")])
-def test_a_loader_with_contiguous_shards_prevents_a_rescale(loader, limit):
+@pytest.mark.parametrize(("loader", "limit"), [("HFDataLoader", ""), ("TFRecordDataset", "type: TFRecordDataset")])
+def test_a_loader_that_shards_in_another_way_prevents_a_rescale(loader, limit):
     assert find_graph_rank_limit(build_config(train_dataset=Config(data_loader=Config(type=loader)))) == limit
 
 
