@@ -33,6 +33,7 @@ nav:
   - Your code:
       - guides/elastic.md
       - guides/scripts.md
+      - guides/mindformers.md
       - guides/programs.md
       - guides/data.md
       - guides/environments.md
@@ -64,6 +65,7 @@ nav:
       - guides/programs.zh.md
       - guides/elastic.zh.md
       - guides/scripts.zh.md
+      - guides/mindformers.zh.md
       - guides/allocations.zh.md
       - guides/npus.zh.md
   - Concepts:

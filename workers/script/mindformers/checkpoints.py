@@ -57,6 +57,8 @@ class Linker:
     has_rank_folders: bool = True
     """MindFormers loads from a folder named `rank_0` only with `use_parallel`."""
     linked_step: int = 0
+    previous_step: int = 0
+    """The step of the checkpoint before, which every rank has completed by now."""
     _iteration: Path | None = None
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
@@ -93,6 +95,8 @@ class Linker:
                 except OSError:  # a file system without hard links
                     shutil.copyfile(path, saved / subfolder / path.name)
             (saved / f"{self.rank}.done").touch()
+        self.delete_before(self.linked_step)  # limits the links on a node that does not see the other nodes' parts
+        self.previous_step = self.linked_step
         self.linked_step = step
 
     def delete_before(self, step: int) -> None:

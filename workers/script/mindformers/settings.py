@@ -16,7 +16,7 @@ STRIDED_LOADERS = ("BlendedMegatronDatasetDataLoader", "HFDataLoader", "MindData
 def count_replica_ranks(config: Any) -> int:
     """Return the ranks of one data-parallel replica."""
     layout = config.parallel_config
-    return int(layout.model_parallel * layout.context_parallel * layout.pipeline_stage)
+    return math.prod(layout.get(key) or 1 for key in ("model_parallel", "context_parallel", "pipeline_stage"))
 
 
 def is_sharded(config: Any) -> bool:
@@ -35,7 +35,7 @@ def resize(config: Any, ranks: int) -> Settings | None:
     replicas, spare_ranks = divmod(ranks, count_replica_ranks(config))
     if spare_ranks:
         return None
-    if replicas == layout.data_parallel:
+    if replicas == (layout.data_parallel or 1):
         return {}
     is_pipelined = layout.pipeline_stage > 1
     count_key = "parallel_config.micro_batch_num" if is_pipelined else "runner_config.gradient_accumulation_steps"

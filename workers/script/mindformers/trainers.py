@@ -56,6 +56,7 @@ class MindFormers:
         self._saved: Saved | None = None
         self._linker: Linker | None = None
         self._is_resized = False
+        self._has_noted_local_folder = False
 
     def install(self) -> None:
         """Hook `run_mindformer.py`, unless the job chooses how it resumes, or has trained without these hooks."""
@@ -76,8 +77,9 @@ class MindFormers:
         build_context = module.build_context
 
         def configure_and_build(config: Any) -> Any:
+            is_training = config.get("run_mode") in ("train", "finetune")
             # Without sink mode, Muster's own checkpoints resume the trainer, and they are more frequent.
-            if config.get("run_mode") in ("train", "finetune") and config.runner_config.sink_mode:
+            if is_training and not self._attempt.has_hooks and config.runner_config.sink_mode:
                 self._configure_graph_trainer(config)
                 observe_train(lambda arguments, cells: self._begin_graph_training(config, arguments, cells))
             return build_context(config)
@@ -239,6 +241,9 @@ class MindFormers:
             self._saved = newest
             linker.delete_before(newest.step)
             self._announce_checkpoint(Code.MINDFORMERS_SAVED, step=newest.step)
+        elif linker.previous_step > (newest.step if newest else 0) and not self._has_noted_local_folder:
+            self._has_noted_local_folder = True
+            self._announce("note", Reason.of("mindformers_folder_not_shared", path=self._first.save_path))
 
     def _locate_links(self, run: Run) -> Path:
         return self._files.workdir / run.save_path / LINKS_FOLDER / self._attempt.work.job

@@ -1,5 +1,6 @@
 """The settings that keep MindFormers' global batch size, and the recognition of its files."""
 
+import json
 import re
 import runpy
 from pathlib import Path
@@ -10,7 +11,9 @@ from tests.support.messages import pattern
 from workers.common.errors import ProgramError
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.wire.hub_access import HubAccess
+from workers.script.mindformers.checkpoints import Linker, find_newest, list_saved
 from workers.script.mindformers.settings import find_graph_rank_limit, resize
+from workers.snapshot.files import FileTracker
 from workers.weights.pretrained.hub import ModelSource
 
 Config = runpy.run_path(Path(__file__).parents[3] / "programs/scripts/mindformers/mindformers/config.py")["Config"]
@@ -91,3 +94,15 @@ def test_a_folder_s_job_yaml_may_be_of_mindformers(tmp_path):
     (tmp_path / "job.yaml").write_text(GRAPH_YAML)
     with pytest.raises(ValueError, match=pattern("mindformers_config")):
         read_spec(tmp_path)
+
+
+def test_a_node_that_sees_only_its_part_of_each_checkpoint_keeps_two_of_them(tmp_path):
+    linker = Linker(tmp_path / "links", FileTracker(tmp_path, tmp_path / "store", 0), 0, 2, 1, steps_total=10)
+    folder = tmp_path / "rank_0"
+    folder.mkdir()
+    for step in 2, 4, 6:
+        (folder / "net.ckpt").touch()
+        (folder / "new").write_text(json.dumps({"last_epoch": step, "last_step": 1, "last_ckpt_file": "net.ckpt"}))
+        linker.observe_event("os.rename", (folder / "new", folder / "meta.json", -1, -1))
+    assert [each.step for each in list_saved(linker.folder)] == [4, 6]
+    assert find_newest(linker.folder, is_legacy=True) is None

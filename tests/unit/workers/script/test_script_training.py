@@ -346,3 +346,16 @@ def test_a_step_that_an_own_loop_has_saved_is_not_saved_again_in_its_generation(
     number = mine.finish()[1] if steps == 2 else mine._saver.wait()
     newest = load_newest(storage, "j", 100)
     assert (newest.number, newest.step, newest.tensors["weight"][0]) == (number, steps, 6)
+
+
+@pytest.mark.parametrize("is_sink", [True, False])
+@pytest.mark.parametrize(("module", "advises_elastic"), [("train", True), ("mindformers.wrapper.wrapper", False)])
+def test_a_rerun_of_mindformers_is_not_advised_to_use_elastic_mode(tmp_path, is_sink, module, advises_elastic):
+    channel = Channel()
+    records = list[Record]()
+    channel.record = records.append
+    mine = training(tmp_path, 0, 1, lambda values: values[None], Cells(weight=1.0), channel)
+    cell = type("TrainOneStep", (), {"__module__": module})()
+    mine.enter(Call((cell,), 9, Place(0, 0, 5), lambda _: 1 / 0, is_sink))
+    [event] = [each.name for each in records if each.kind == "rerun"]
+    assert ("--elastic" in event) == advises_elastic
