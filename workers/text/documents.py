@@ -39,7 +39,7 @@ from workers.text.chat_settings import (
 from workers.text.columns import INDEX, ColumnMap
 from workers.text.copied_answers import CopiedAnswers, describe_copies, ends_with_copy
 from workers.text.copied_columns import drop_copied_columns, mark_copied_columns
-from workers.text.loss_flags import collect_unused_fields, list_likely_flags
+from workers.text.loss_flags import VERL_FLAG, collect_unused_fields, list_likely_flags
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.prompts import FIELD_NOTES
 from workers.text.readers.decoding import read_chunks
@@ -440,6 +440,8 @@ class DocumentEncoder(ExitStack):
             self._columns.refuse_unread(record)
             for path in list_likely_flags(record):
                 value = reprlib.repr(record.flags[path])
+                if path.endswith(f".{VERL_FLAG}") and record.flags[path] in (0, 1):
+                    code = "text_flags_conflict"
                 raise ProgramError(Reason.of(code, where=record.location, field=path, value=value))
 
     def _cut_windows(self, segments: Iterable[list[int]]) -> Iterator[Tokens]:

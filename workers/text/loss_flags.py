@@ -8,8 +8,8 @@ from workers.text.readers.record import METADATA, Record, find_field
 
 FLAGS = ("weight", "train", "loss", "training", "loss_weight", "loss_scale")
 """The flags of OpenAI, axolotl, ms-swift and LLaMA-Factory. They are supported with the values 0 and 1."""
-MESSAGE_FLAGS = (*FLAGS, "loss_mask")
-"""With verl's, which is a list if it is a field of the record."""
+VERL_FLAG = "loss_mask"
+"""A flag of a message, unless it contradicts another. As a field of the record, it is a list."""
 NEGATIVE_FLAGS = ("masked", "ignore", "skip", "exclude")
 FLAG_WORD = re.compile(r"(un|no)?(train(ing|ed|able)?|loss|mask(s|ed)?)|weights?|learn|ignored?|skip(ped)?|excluded?")
 WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+")
@@ -22,13 +22,17 @@ QUALIFIERS = frozenset(
 """The words that may surround a flag word in a flag's name, as in do_not_train or sample_weight."""
 SWITCHES = ("true", "false", "f", "yes", "y", "n", "off", "none", "first", "final", "是", "否")
 """With QUALIFIERS, the words with which a flag's value can start."""
-FIRST_WORD = re.compile(r"""[\[\s"']*([^\W\d_]+)""")
+FIRST_WORD = re.compile(r"""[\[{\s"']*((?:\d[\d.]*(?![eE][-+]?\d))?[^\W\d_]+)""")
+"""The word with which a value starts, such as Nano or 8B. A number has none."""
 HARMLESS = ("special_tokens_mask", "prefix", "ipython")
 
 
 def read_flags(record: Record, field: str, item: Mapping[str, Any], known: Collection[str]) -> bool:
     """Return whether an answer or a part of one is trained on. Fields that are not `known` are added to `record`."""
-    flags = [name for name in (FLAGS if record.is_legacy else MESSAGE_FLAGS) if item.get(name) in (0, 1)]
+    flags = [name for name in FLAGS if item.get(name) in (0, 1)]
+    mask = item.get(VERL_FLAG)
+    if mask in (0, 1) and not record.is_legacy and all(item[name] == mask for name in flags):
+        flags.append(VERL_FLAG)
     for name in _list_other_fields(item, {*known, *flags}):
         is_flag = _may_be_flag(name, item[name]) or (item[name] is False and name not in (*NEGATIVE_FLAGS, *HARMLESS))
         unused = record.flags if is_flag else record.ignored

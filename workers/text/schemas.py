@@ -15,7 +15,7 @@ from workers.common.errors import ProgramError
 from workers.common.jobfolder.python_syntax import parse_literal
 from workers.common.messages.reason import Reason
 from workers.text.copied_answers import is_answered
-from workers.text.loss_flags import read_flags
+from workers.text.loss_flags import VERL_FLAG, read_flags
 from workers.text.nulls import note_merged_values, omit_nulls
 from workers.text.readers.record import Record, find_field
 
@@ -425,7 +425,7 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
         _add_parts(record, f"{field}.{key}", message, content)
         record.joined += [f"{field}.{each}" for name in given if given[name] != message[name] for each in (name, key)]
     if len(item) > 2:
-        _note_unread_synonyms(record, field, item)
+        _note_unread_keys(record, field, item)
     return message
 
 
@@ -443,8 +443,10 @@ def _convert_named_call(record: Record, item: Message, key: str) -> Message:
     return others | {key: "", "tool_calls": [{"name": name, "arguments": item[key]}]}
 
 
-def _note_unread_synonyms(record: Record, field: str, item: Message) -> None:
-    """Name the keys of a message that differ from the synonym that was read."""
+def _note_unread_keys(record: Record, field: str, item: Message) -> None:
+    """Name the keys of a message that differ from the synonym that was read, and a flag that selects a prompt."""
+    if item.get(VERL_FLAG) == 1 and ROLES[get_speaker(item)] != "assistant":  # verl would train on this message
+        record.ignored[f"{field}.{VERL_FLAG}"] = 1
     for names in (("value", "content"), REASONING_KEYS, ("tool_calls", "function_call")):
         first, *others = list_filled(item, names) or names[:1]
         record.ignored |= {f"{field}.{name}": item[name] for name in others if item[name] != item[first]}

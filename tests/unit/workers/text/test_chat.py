@@ -262,6 +262,7 @@ def test_a_text_part_is_masked_on_its_own(model):
         ({"messages": [MESSAGES[0], MESSAGES[1] | {"loss_mask": 0.5}]}, "loss_mask"),
         (chat("a", "b") | {"loss_mask": [0, 1]}, "loss_mask"),
         (chat("a", "b") | {"used_in_training": "False"}, "used_in_training"),
+        (chat("a", "b") | {"used_in_training": "1e-3"}, "used_in_training"),
         (chat("a", "b") | {"train_on": "last_round"}, "train_on"),
         (chat("a", "b") | {"roles_to_train": ["assistant"]}, "roles_to_train"),
         (chat("a", "b") | {"loss_scale": "hermes"}, "loss_scale"),
@@ -275,11 +276,27 @@ def test_an_unsupported_loss_flag_is_refused_or_noted(model, record, field):
     assert has_code(note, "text_flags_ignored", fields=f"'.*{field}'")
 
 
-@pytest.mark.parametrize("value", ["Ultra, Nano", ["Super"]])
+@pytest.mark.parametrize("value", ["Ultra, Nano", ["Super"], "49B, 1.5B", {"Nano": 1}])
 def test_a_column_that_names_models_is_only_noted(model, value):
     path = write_records(model.parent, chat("a", "b") | {"used_in_training": value})
     [_, note] = preview([path], model, TextOptions(256, strict=True)).notes
     assert has_code(note, "text_flags_ignored", fields="'used_in_training'")
+
+
+@pytest.mark.parametrize("weight", [0, 1])
+def test_a_loss_mask_that_contradicts_the_weight_is_refused(model, weight):
+    record = {"messages": [MESSAGES[0], MESSAGES[1] | {"weight": weight, "loss_mask": 1 - weight}, *MESSAGES[2:]]}
+    with pytest.raises(ProgramError, match=pattern("text_flags_conflict", field=".*loss_mask")):
+        preview([write_records(model.parent, record)], model, TextOptions(256, strict=True))
+    assert parse(record).trained == [bool(weight), True], "without `strict`, the weight decides, as in 0.6.0"
+    record["messages"][1]["loss_mask"] = weight
+    assert preview([write_records(model.parent, record)], model, TextOptions(256, strict=True)).counts.documents == 1
+
+
+def test_a_loss_mask_that_selects_a_prompt_is_noted(model):
+    path = write_records(model.parent, {"messages": [MESSAGES[0] | {"loss_mask": 1}, MESSAGES[1]]})
+    [_, note] = preview([path], model, TextOptions(256, strict=True)).notes
+    assert "loss_mask" in note
 
 
 def test_fields_that_keep_the_text_are_not_refused(model):
