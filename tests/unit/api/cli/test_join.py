@@ -3,6 +3,7 @@
 import json
 import os
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -141,6 +142,11 @@ def test_a_refused_node_keeps_nothing(bench, muster, started, tmp_path, monkeypa
         assert f"runs Muster 0.0.1, but the cluster runs Muster {VERSION};" in refuse()
         patch.setattr("api.cli.full.join.VERSION", "0.2.0")
         assert "0.3.0" in refuse(), "that release reports its version as 0.2.0"
+    with monkeypatch.context() as patch:
+        own = Release.detect(VERSION)
+        other = own.model_copy(update={"ray": "2.99.0"})
+        patch.setattr("api.cli.full.join.Release", SimpleNamespace(detect=lambda muster: other))
+        assert f"runs Ray 2.99.0, but the cluster runs Ray {own.ray};" in refuse()
     with monkeypatch.context() as patch:
         patch.setattr("service.install.joining.find_root", lambda home: str(tmp_path / "unmounted"))
         assert "muster storage migrate" in refuse()
