@@ -24,6 +24,7 @@ from typing import NoReturn
 
 from workers.common import entry_points
 from workers.common.collector import freeze_imports
+from workers.common.mindspore_versions import attribute_to_release
 from workers.common.wire.devices import NO_ACCELERATORS
 from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
 from workers.common.wire.protocol import decode
@@ -206,7 +207,13 @@ def main() -> None:
         os._exit(0)
     os.setpgid(0, 0)
     if kind.loads:
-        load(kind)
+        try:
+            load(kind)
+        except Exception as error:
+            summary = f"{type(error).__name__}: {error}"
+            if (message := attribute_to_release(error, summary)) != summary:
+                sys.exit(message)  # the host reports this log
+            raise
     ForkServer(listener, float(sys.argv[1]), kind).serve()
     Path(SOCKET).unlink(missing_ok=True)
 

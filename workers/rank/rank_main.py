@@ -31,6 +31,7 @@ from workers.common.errors import (
     WorkerError,
 )
 from workers.common.messages.reason import Reason
+from workers.common.mindspore_versions import attribute_to_release
 from workers.common.release import mark_release
 from workers.common.storage.disks import replace_output_streams
 from workers.common.storage.retrying import DELAYS, open_job_storage
@@ -209,7 +210,8 @@ def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
     step = channel.report.applied
     if isinstance(error, BadStep):  # the failure names the step that was not applied
         step += 1
-    return failure_of(kind, attribute_to_device(error, summary), DUMP_FILE_REFERENCE.sub("", text), step)
+    summary = attribute_to_release(error, attribute_to_device(error, summary))
+    return failure_of(kind, summary, DUMP_FILE_REFERENCE.sub("", text), step)
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:

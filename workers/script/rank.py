@@ -8,16 +8,18 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
 
+import msgspec
+
 from workers.common.error_text import log_error
-from workers.common.errors import WorkerError
+from workers.common.errors import ProgramError, WorkerError
 from workers.common.jobfolder.command import TOKENIZE_SCRIPT, is_tokenizing
 from workers.common.messages.codes import Code
-from workers.common.messages.compact import compact
+from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import is_remote
 from workers.common.storage.retrying import DELAYS, open_job_storage
@@ -27,6 +29,7 @@ from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure
 from workers.compute.device.runtime import describe_mindspore
 from workers.compute.internals.communication import intercept_init
+from workers.compute.internals.selftest import FAST_FORWARD, MODEL_RESUME, find_broken
 from workers.compute.script import rng, running
 from workers.compute.script.cells import Cells, gather, joined
 from workers.compute.script.compilations import Compiler
@@ -39,7 +42,7 @@ from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import has_own_handler, on_notice
 from workers.script import hooks
-from workers.script.attempt import Attempt
+from workers.script.attempt import Attempt, Ruling
 from workers.script.completion import await_completion, mark_ended, wait_for_markers
 from workers.script.fast_forward.loop import OwnLoop
 from workers.script.mindformers.trainers import MindFormers
@@ -97,24 +100,36 @@ def main(channel_number: int) -> int:
     DELAYS.handler = channel.report_storage_delay
     SECRET_REFERENCES.register(work.secrets)
     preemption = PreemptionNotice(channel)
+    notes = describe_mindspore()
+    broken = find_broken(FAST_FORWARD, MODEL_RESUME) if notes and not is_tokenizing(work.script) else {}
     with reserve_port(work.listen) as reservation:
         host, port = reservation.getsockname()[:2]
-        channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}", notes=describe_mindspore())
+        channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}", notes=notes)
         plan = channel.wait_plan(0)
         try:
-            return _join_generation(work, plan, channel, output, preemption)
+            return _join_generation(work, plan, channel, output, preemption, broken)
         except WorkerError as error:
             folder = work.workspace if is_remote(work.storage) else work.code
             summary = Reason.from_error(error)
             text = log_error(error, folder)
             kind = "rendezvous" if isinstance(error, RendezvousFailed) else rank_main.classify_error(error)
             return _fail(channel, rank_main.failure_of(kind, summary, text, -1))
+        except Exception as error:
+            if not notes or isinstance(error, OSError | MemoryError):
+                raise
+            text = log_error(error, work.code)
+            return _fail(channel, rank_main.failure_of("user", running.summarize_error(error), text, -1))
 
 
 def _join_generation(
-    work: Work, plan: Plan, channel: HostChannel, output: OutputParser, preemption: PreemptionNotice
+    work: Work,
+    plan: Plan,
+    channel: HostChannel,
+    output: OutputParser,
+    preemption: PreemptionNotice,
+    broken: Mapping[str, str],
 ) -> int:
-    """Run the script in its generation, and report its end."""
+    """Run the script in its generation, and report its end. `broken` is the result of `find_broken`."""
     member = plan.member(work.host)
     if member is None or plan.restore is None:
         channel.update_report(state="stopped", generation=plan.generation)
@@ -125,11 +140,13 @@ def _join_generation(
     start = load_start(storage, work.job, plan.generation, plan.restore.below, member.rank, len(plan.members))
     attempt = Attempt(work, plan, member.rank, channel, storage, ActivityPage(Path("phase")), start)
     attempt.handles_notice = preemption.is_handled_by_script
+    problem = _limit_recovery(attempt, broken)
     folder, files = open_workspace(attempt)
     cells = Cells()
     training = Training(attempt, cells, files, gather, joined, rng)
     compiler = Compiler(cells.bindings)
-    watch(training, compiler, files.recall_prefix)
+    if MODEL_RESUME not in broken:
+        watch(training, compiler, files.recall_prefix)
     hooks.listen(training)
     rendezvous = _prepare_process_group(attempt)  # now, because the scheduler needs Muster on its PYTHONPATH
     if member.rank == 0:
@@ -139,6 +156,8 @@ def _join_generation(
     training.on_takeover = loop.end
     MindFormers(attempt, training, files, gather).install()
     attempt.begin()
+    if problem:
+        attempt.announce(compact("heard_resume_left_alone", problem), reruns=True)
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training, loop))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     OPEN_STREAMS.install()
@@ -146,7 +165,7 @@ def _join_generation(
         guard_checkpoints(attempt, files)
     if training.wants_state:
         sys.addaudithook(files.observe_event)
-    if training.wants_state and not is_tokenizing(work.script):
+    if training.wants_state and not broken and not is_tokenizing(work.script):
         loop.install()
     else:
         loop.end()
@@ -157,6 +176,20 @@ def _join_generation(
     finally:
         rendezvous.release()
     return _report_end(attempt, failure, training, loop, preemption)
+
+
+def _limit_recovery(attempt: Attempt, broken: Mapping[str, str]) -> str:
+    """Return why the script may be rerun, or "". Raise ProgramError instead of discarding a checkpoint."""
+    is_restorable = MODEL_RESUME not in broken and attempt.starts_from_hooks
+    if not broken or is_restorable or attempt.work.resume == "script":
+        return ""
+    problem = compact(Code.HEARD_RESUME_INTERFACE, broken.get(MODEL_RESUME) or broken[FAST_FORWARD])
+    if attempt.start.number > 0 and not attempt.reruns:
+        raise ProgramError(Reason.of("script_cannot_restore", why=expand(problem), note=describe_mindspore()[0]))
+    if MODEL_RESUME in broken:  # a fast-forward needs these interfaces too
+        attempt.work = msgspec.structs.replace(attempt.work, resume="script")
+        attempt.ruling = Ruling(problem, is_left_alone=True)
+    return problem
 
 
 def _prepare_process_group(attempt: Attempt) -> Rendezvous:
@@ -272,7 +305,7 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser, loop: OwnL
 @contextmanager
 def _warning_of_rerun(attempt: Attempt) -> Iterator[None]:
     """Warn of a rerun that no training call reports: a requested one, or that of a loop which prints no loss."""
-    if attempt.work.resume == "script":
+    if attempt.work.resume == "script" and not attempt.has_announced_rerun:
         attempt.announce(compact("heard_resume_left_alone", compact(Code.HEARD_RESUME_REQUESTED)), reruns=True)
     timer = threading.Timer(OWN_LOOP_SECONDS, attempt.announce_own_loop)
     timer.daemon = True

@@ -52,7 +52,7 @@ class Resumer:
         self._generation = 0
         """The generation of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
         self._is_restoring = attempt.work.resume != "script"
-        self.problem = "" if self._is_restoring else compact(Code.HEARD_RESUME_REQUESTED)
+        self.problem = "" if self._is_restoring else attempt.ruling.problem or compact(Code.HEARD_RESUME_REQUESTED)
         """Why the rest of this attempt cannot be restored exactly."""
         self.is_left_alone = not self._is_restoring
         """Whether the script is rerun even if resuming is forced."""

@@ -22,7 +22,7 @@ OWN_RESUME_CODES = frozenset(
     }
 )
 """Parts of a decision which show that the script resumes itself."""
-UNHOOKED_CODES = frozenset({Code.HEARD_RESUME_OWN_LOOP, Code.HEARD_RESUME_REQUESTED})
+UNHOOKED_CODES = frozenset({Code.HEARD_RESUME_INTERFACE, Code.HEARD_RESUME_OWN_LOOP, Code.HEARD_RESUME_REQUESTED})
 """Causes of a rerun with which no run starts from Muster's checkpoint."""
 PROOF_CODES = frozenset({Code.HEARD_RESUME_PROVED, Code.HEARD_RESUME_TRIED, Code.HEARD_RESUME_UNPROVED})
 """Events about a past resume or trial, which decide nothing about the next start."""

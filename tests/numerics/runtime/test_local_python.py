@@ -7,9 +7,11 @@ import subprocess
 import pytest
 
 from service.settings import ROOT
+from tests.support.messages import pattern
+from tests.support.ranks.untested_release import simulate_release
 from tests.support.servers.package_index import build_wheel
 from tests.support.service_fixture import TINY
-from workers.common.local_spec import LocalRefused
+from workers.common.local_spec import LocalFailed, LocalRefused
 from workers.host.interpreters import interpreter
 from workers.local import train
 
@@ -26,6 +28,26 @@ def test_mindspore_import_error_is_named(tmp_path):
     (tmp_path / "mindspore.py").write_text("raise ImportError('no libgomp')")
     with pytest.raises(LocalRefused, match=r"^`import mindspore` fails .* ImportError: no libgomp$"):
         train(TINY, 1, [f"environment.PYTHONPATH={tmp_path}"])
+
+
+@pytest.mark.endurance
+@pytest.mark.endurance
+def test_an_untested_release_trains_to_the_same_weights(tmp_path):
+    result = train(TINY, 1, ["steps=3", f"environment.PYTHONPATH={simulate_release(tmp_path)}"])
+    assert result["weights_sha256"] == train(TINY, 1, ["steps=3"])["weights_sha256"]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        ("ops.function.random_func._set_prim_op_user_data", LocalFailed),
+        pytest.param("nn.optim.optimizer._IteratorLearningRate", LocalRefused, marks=pytest.mark.endurance),
+    ],
+)
+def test_a_missing_private_name_fails_with_the_release(tmp_path, name, kind):
+    message = pattern("failed_on_untested_mindspore", version="2.11.0", why=f".*{name.rpartition('.')[2]}.*")
+    with pytest.raises(kind, match=message):
+        train(TINY, 1, ["steps=1", f"environment.PYTHONPATH={simulate_release(tmp_path, f'mindspore.{name}')}"])
 
 
 @pytest.mark.endurance

@@ -98,6 +98,7 @@ class Code(str, Enum):
     HEARD_RESUME_FAST_FORWARDS = "heard_resume_fast_forwards"
     HEARD_RESUME_FAST_FORWARDS_INEXACT = "heard_resume_fast_forwards_inexact"
     HEARD_RESUME_FAST_FORWARDS_UNPROVED = "heard_resume_fast_forwards_unproved"
+    HEARD_RESUME_INTERFACE = "heard_resume_interface"
     HEARD_RESUME_LAST_CHECKPOINT = "heard_resume_last_checkpoint"
     HEARD_RESUME_MINDFORMERS = "heard_resume_mindformers"
     HEARD_RESUME_OTHER_INPUTS = "heard_resume_other_inputs"

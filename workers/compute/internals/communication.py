@@ -5,7 +5,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from importlib import import_module
@@ -13,10 +13,13 @@ from importlib.util import find_spec
 from typing import Any
 
 import mindspore as ms
-from mindspore._c_expression import set_cluster_exit_with_exception
 from mindspore.communication import GlobalComm, management
 from mindspore.mint.distributed import TCPStore
-from mindspore.parallel import _auto_parallel_context
+
+with suppress(ImportError):
+    from mindspore._c_expression import set_cluster_exit_with_exception
+with suppress(ImportError):
+    from mindspore.parallel import _auto_parallel_context
 
 ARRIVALS_KEY = "come"
 """The store key that counts arrived ranks."""

@@ -2,14 +2,13 @@
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import mindspore.nn.cell as cells
 from mindspore import GRAPH_MODE, Tensor, __version__, _c_expression, context, jit, nn, ops
-from mindspore.nn.cell import _cell_graph_executor
 from mindspore.ops.function import random_func
 
 from workers.common.wire.progress import STARTUP
@@ -18,7 +17,10 @@ from workers.compute.internals.branch_threads import joining_branch_threads
 try:
     from mindspore.graph._parse.resources import convert_object_map
 except ImportError:  # MindSpore before 2.9
-    from mindspore._extends.parse.resources import convert_object_map
+    with suppress(ImportError):
+        from mindspore._extends.parse.resources import convert_object_map
+with suppress(ImportError):
+    from mindspore.nn.cell import _cell_graph_executor
 
 COMPILERS = "GraphExecutor_", "JitExecutor_"
 """The compilers of graph mode and of `ms.jit`. Older versions of MindSpore have only the first."""

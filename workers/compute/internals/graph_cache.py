@@ -20,7 +20,7 @@ from workers.compute.internals.compiler import COMPILERS
 TRACING_MODULES = ("jit_trace", "pijit_context")
 """The modules of the capture modes "trace" and "bytecode", which compile a function while they run it."""
 _api: Any = sys.modules[ms.jit.__module__]  # its name differs between versions, as does that of the class
-_jit_executor: Any = getattr(_api, "_JitExecutor", None) or _api._MindsporeFunctionExecutor
+_jit_executor: Any = getattr(_api, "_JitExecutor", None) or getattr(_api, "_MindsporeFunctionExecutor", None)
 _is_probing = threading.Event()
 
 

@@ -2,15 +2,19 @@
 
 import ctypes
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 from unittest.mock import patch
 
 import mindspore as ms
 from mindspore import Tensor, context, ops
-from mindspore._c_expression import MixedPrecisionType, MSContext
 from mindspore.ops import primitive
+
+with suppress(ImportError):
+    from mindspore._c_expression import MSContext
+with suppress(ImportError):
+    from mindspore._c_expression import MixedPrecisionType
 
 
 def read_plugin_error(library: str) -> str:

@@ -4,6 +4,8 @@
 name when it is probed, so one missing interface hides no other. The probes patch the process that runs them.
 """
 
+import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,7 +13,11 @@ from operator import attrgetter
 from pkgutil import resolve_name
 from typing import Any
 
-from workers.common.wire.findings import Finding, write_end, write_finding
+from workers.common import entry_points
+from workers.common.wire.findings import END, Finding, parse_findings, write_end, write_finding
+
+FAST_FORWARD = "fast-forwarding a script's own loop"
+MODEL_RESUME = "resuming a script's Model.train"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +143,7 @@ FEATURES = (
         },
     ),
     Feature(
-        "fast-forwarding a script's own loop",
+        FAST_FORWARD,
         {
             "": "Tensor._item",
             ".ops.composite.base": "_Grad",
@@ -153,7 +159,7 @@ FEATURES = (
         },
     ),
     Feature(
-        "resuming a script's Model.train",
+        MODEL_RESUME,
         {
             ".train:Model": """_train_process _train_dataset_sink_process _exec_preprocess _network _optimizer _loss_fn
             _train_network _eval_network _loss_scale_manager _metric_fns _backbone_is_train""",
@@ -317,10 +323,21 @@ def _call_probe(function: str, *arguments: str) -> bool:
     return bool(resolve_name(function)(*arguments))
 
 
+def find_broken(*features: str) -> dict[str, str]:
+    """Probe required features in a new process. Return an interface that fails for each feature that has one."""
+    command = [sys.executable, "-m", entry_points.INTERNALS_CHECK.module, *features]
+    output = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False).stdout
+    if END not in output.splitlines():
+        return dict.fromkeys(features, entry_points.INTERNALS_CHECK.module)
+    return {name: found for found, _, text in parse_findings(output) for name in features if text.endswith(name)}
+
+
 def main() -> None:
-    """Print the findings of all features, probed on the CPU."""
+    """Print the findings of the features on the command line, or else of all, probed on the CPU."""
     resolve_name("mindspore:set_device")("CPU")
     for feature in FEATURES:
+        if sys.argv[1:] and feature.name not in sys.argv[1:]:
+            continue
         for finding in check_feature(feature):
             write_finding(*finding)
     write_end()

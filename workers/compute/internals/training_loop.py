@@ -2,13 +2,17 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from mindspore import dataset as ds
 from mindspore import nn
 from mindspore.train import Model, RunContext, serialization
-from mindspore.train.callback import _checkpoint, _InternalCallbackParam
+from mindspore.train.callback import _checkpoint
+
+with suppress(ImportError):
+    from mindspore.train.callback import _InternalCallbackParam
 
 MODEL_PARTS = (
     "_network",

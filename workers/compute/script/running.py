@@ -15,6 +15,7 @@ from types import ModuleType
 import numpy as np
 
 from workers.common.messages.reason import Reason
+from workers.common.mindspore_versions import attribute_to_release
 from workers.compute.device.faults import attribute_to_device
 from workers.compute.internals.training_loop import set_checkpoint_folder
 from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
@@ -120,8 +121,8 @@ def entry_name(argv: Sequence[str]) -> str:
 def summarize_error(error: BaseException) -> str:
     """Summarize an error in one line, with a remedy for a missing module."""
     text = f"{type(error).__name__}: {error}"
-    if not isinstance(error, ModuleNotFoundError) or not error.name:
-        return attribute_to_device(error, text)
+    if not isinstance(error, ModuleNotFoundError) or not error.name or error.name.startswith("mindspore."):
+        return attribute_to_release(error, attribute_to_device(error, text))
     return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
 
 
