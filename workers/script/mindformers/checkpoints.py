@@ -19,6 +19,9 @@ from workers.snapshot.files import FileTracker
 from workers.snapshot.keeping import resolve_target
 from workers.snapshot.saves import MINDSPORE_SUFFIXES
 
+UNIFIED_FILE = "hyper_param.safetensors"
+"""Without `use_parallel`, MindFormers resumes from legacy safetensors only in a folder that has a file of this name."""
+
 
 @dataclass(frozen=True, order=True, slots=True)
 class Saved:
@@ -54,8 +57,7 @@ class Linker:
     generation: int
     steps_total: int
     sink_size: int = 1
-    has_rank_folders: bool = True
-    """MindFormers loads from a folder named `rank_0` only with `use_parallel`."""
+    is_parallel: bool = True
     linked_step: int = 0
     previous_step: int = 0
     """The step of the checkpoint before, which every rank has completed by now."""
@@ -64,7 +66,8 @@ class Linker:
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
         if event == "open" and str(args[0]).endswith(TRACKER_FILE) and args[2] & os.O_WRONLY and self._iteration:
-            self._link(int(self._iteration.name.removeprefix("iteration_")), list(self._iteration.iterdir()), "")
+            step = int(self._iteration.name.removeprefix("iteration_"))
+            self._link(step, {path.name: path for path in self._iteration.iterdir()})
             self._iteration = None
         elif event == "os.rename":
             self._observe_rename(args[0], Path(resolve_target(args[1], args[3])))
@@ -80,20 +83,21 @@ class Linker:
             meta = json.loads(Path(source).read_text())
             file = target.with_name(meta["last_ckpt_file"])
             step = (meta["last_epoch"] - 1) * self.sink_size + meta["last_step"]  # each sink counts as an epoch
+            is_unified = file.suffix == ".safetensors" and not self.is_parallel
             if file.exists():  # an asynchronous save may still be under way
-                self._link(step, [file], target.parent.name if self.has_rank_folders else "")
+                self._link(step, {UNIFIED_FILE if is_unified else f"{target.parent.name}/{file.name}": file})
 
-    def _link(self, step: int, paths: list[Path], subfolder: str) -> None:
+    def _link(self, step: int, paths: dict[str, Path]) -> None:
         if not self.linked_step < step < self.steps_total:  # `Model.train` refuses to resume with no step left
             return
         saved = self.folder / f"{step}-{self.ranks}-{self.generation}"
         with self.files.suspended():
-            (saved / subfolder).mkdir(parents=True, exist_ok=True)
-            for path in paths:
+            for name, path in paths.items():
+                (saved / name).parent.mkdir(parents=True, exist_ok=True)
                 try:
-                    os.link(path, saved / subfolder / path.name)
+                    os.link(path, saved / name)
                 except OSError:  # a file system without hard links
-                    shutil.copyfile(path, saved / subfolder / path.name)
+                    shutil.copyfile(path, saved / name)
             (saved / f"{self.rank}.done").touch()
         self.delete_before(self.linked_step)  # limits the links on a node that does not see the other nodes' parts
         self.previous_step = self.linked_step

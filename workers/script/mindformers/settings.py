@@ -50,18 +50,16 @@ def resize(config: Any, ranks: int) -> Settings | None:
     return settings | {count_key: new_count}
 
 
-def resume(config: Any, saved: Saved, legacy_file: str, data_position: int) -> Settings:
+def resume(config: Any, saved: Saved, rank: int, data_position: int) -> Settings:
     """Return the settings that load the weights, optimizer state and data position of a checkpoint.
 
-    They replace those that name the job's initial weights. `legacy_file` is empty for the new format.
+    They replace those that name the job's initial weights.
     """
+    legacy_file = next((path.name for path in saved.path.glob(f"rank_{rank}/*")), "")
     settings: Settings = {"load_checkpoint": str(saved.path), "resume_training": True, "auto_trans_ckpt": False}
     settings["load_ckpt_format"] = legacy_file.rpartition(".")[2] or "safetensors"
-    if legacy_file and config.use_parallel:
-        settings["resume_training"] = legacy_file
-    elif legacy_file:
-        settings["load_checkpoint"] = str(saved.path / legacy_file)
     if legacy_file:
+        settings["resume_training"] = legacy_file
         settings["remove_redundancy"] = any(each.get("remove_redundancy") for each in config.callbacks)
     if config.checkpoint:  # this section takes precedence
         settings |= {"checkpoint.load_path": str(saved.path), "checkpoint.no_load_optim": False}

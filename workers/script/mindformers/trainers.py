@@ -96,9 +96,7 @@ class MindFormers:
             self._refuse(Reason.of("mindformers_rank_counts", counts=", ".join(map(str, counts))))
         self._is_resized = bool(changes)
         if self._first and (saved := self._saved):
-            own = saved.path / f"rank_{self._attempt.rank}" if config.use_parallel else saved.path
-            legacy_file = next(own.glob("*_rank_*")).name if self._first.is_legacy else ""
-            changes |= settings.resume(config, saved, legacy_file, saved.step + self._first.data_offset)
+            changes |= settings.resume(config, saved, self._attempt.rank, saved.step + self._first.data_offset)
         changes = {key: value for key, value in changes.items() if value != config.get_value(key)}
         for key, value in changes.items():
             config.set_value(key, value)
@@ -122,7 +120,7 @@ class MindFormers:
         )
         linker = self._begin(run, first_step, config.checkpoint.save_interleaved_steps, cells)
         linker.sink_size = arguments["sink_size"]
-        linker.has_rank_folders = bool(config.use_parallel)
+        linker.is_parallel = bool(config.use_parallel)
         saver = _find_callback(arguments["callbacks"], "CheckpointMonitor")
         # It corrects the loss for accumulation. In a pipeline, rank 0 has no loss.
         monitor = config.parallel_config.pipeline_stage == 1 and _find_callback(arguments["callbacks"], "MFLossMonitor")

@@ -57,6 +57,8 @@ def train(config):
     path = Path(config.checkpoint.load_path)
     if isinstance(config.resume_training, str):
         path = path / f"rank_{RANK}" / config.resume_training
+    elif config.resume_training and config.use_legacy_format:
+        path = path / "hyper_param.safetensors"
     state = State()
     runner.initial_step = state.load(path, not config.checkpoint.no_load_optim)
     runner.global_batch_size = runner.batch_size * runner.gradient_accumulation_steps * RANKS
