@@ -17,7 +17,7 @@ from api.reward_files import name_reward_files
 from workers.common.errors import ProgramError
 from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.data_files import name_files
-from workers.common.jobfolder.dataset_layout import CARD_FILES, is_dataset_id, list_folder, open_dataset
+from workers.common.jobfolder.dataset_layout import CARD_FILES, Dataset, is_dataset_id, list_folder, open_dataset
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.messages.reason import Reason
 from workers.recipes.finetune import FOLDER
@@ -395,7 +395,7 @@ def select_inputs(data: Any, options: dict[str, Any]) -> Inputs:
     for name, count in Counter(training).items():
         if count > 1 or any(str(parent) in training for parent in PurePosixPath(name).parents):
             raise ValueError(Reason.of("dataset_repeated", name=name))
-    notes = []
+    used: dict[Path, tuple[Dataset, list[str]]] = {}
     files = {}
     for name, path in paths.items():
         if not path.is_dir():
@@ -404,11 +404,12 @@ def select_inputs(data: Any, options: dict[str, Any]) -> Inputs:
         splits = [options.get("split") or "train"] if name in training else [options.get("eval_split")]
         splits += [options["eval_split"]] if options.get("eval_split") and not held_out else []
         try:
-            chosen, remarks = _select_members(path, options.get("dataset_config"), splits)
+            dataset, chosen = _select_members(path, options.get("dataset_config"), splits)
         except ProgramError as error:
             raise ValueError(Reason.from_error(error)) from error
         files |= {f"{name}/{file}": path / file for file in chosen}
-        notes += remarks
+        used.setdefault(path.resolve(), (dataset, []))[1].extend(chosen)
+    notes = [note for dataset, chosen in used.values() for note in dataset.describe_unused(chosen)]
     return Inputs(files, names, training, notes)
 
 
@@ -425,12 +426,12 @@ def _is_hub_id(item: Any) -> bool:
     return False
 
 
-def _select_members(folder: Path, config: str | None, splits: list[str | None]) -> tuple[list[str], list[Reason]]:
-    """Return the files from which the job selects the same splits as from the whole folder, and notes."""
+def _select_members(folder: Path, config: str | None, splits: list[str | None]) -> tuple[Dataset, list[str]]:
+    """Return the dataset, and the files from which the job selects the same splits as from the whole folder."""
     name = folder.resolve().name
     dataset = open_dataset(name, list_folder(folder), config, lambda file: (folder / file).read_bytes(), _parse_yaml)
     chosen = [file for split in splits for file in dataset.list_files(split or dataset.validation_split)]
-    return [*chosen, *(file for file in CARD_FILES if file in dataset.files)], dataset.describe_unused(chosen)
+    return dataset, [*chosen, *(file for file in CARD_FILES if file in dataset.files)]
 
 
 def _parse_yaml(text: str) -> Any:

@@ -142,12 +142,29 @@ def _read_sweep(client: Client, path: Path, team: str | None, changes: list[str]
             source = folder / model if (folder / model).is_dir() else model
             dry_run = _resolve_finetuning(client, source, files, options, [*map(str, sweep["space"]), *changes])
             _print_warnings(dry_run["warnings"])  # they name the device and the batch size that were chosen
-            return sweep | {"job": dry_run["spec"]}, None
+            return sweep | {"job": _pin_datasets(dry_run)}, None
     raise ValueError(f"{path}: give either job (a path or a spec), or finetune (with model and data)")
 
 
 def _locate_data(name: str, folder: Path) -> str | Path:
     return name if is_dataset_id(name, folder) else folder / name
+
+
+def _pin_datasets(dry_run: Json) -> Json:
+    """Return the spec with the commits that the preview names, since trials can start hours apart."""
+    spec: Json = dry_run["spec"]
+    notes = " ".join(note["text"] for note in dry_run["preview"]["notes"])
+    params = spec["params"]
+    names = {*params["data"], params.get("validation_data") or ""}
+
+    def pin(name: str) -> str:
+        repository = name.partition("@")[0]
+        match = re.search(rf"(?<!\S){re.escape(repository)}@[0-9a-f]{{40}}", notes)
+        has_one_revision = sum(each.partition("@")[0] == repository for each in names) == 1
+        return match[0] if match and has_one_revision else name
+
+    held_out = {"validation_data": pin(params["validation_data"])} if params.get("validation_data") else {}
+    return spec | {"params": params | {"data": [*map(pin, params["data"])]} | held_out}
 
 
 def _resolve_finetuning(

@@ -60,7 +60,8 @@ class SourceResolver:
                 if is_dataset:
                     self.notes.append(dataset.describe(expression, names))
                     self._used.setdefault(dataset.name, (dataset, set()))[1].update(names)
-                yield from zip(fetch(names), (span for _, span in selected), strict=True)
+                files = [*zip(fetch(names), (span for _, span in selected), strict=True)]
+                yield from [file for file in files if not (is_dataset and _is_empty_shard(file[0]))] or files
 
     def _open(self, source: Path | str) -> tuple[Dataset, Fetch]:
         config = self.options.dataset_config
@@ -75,7 +76,7 @@ class SourceResolver:
         def fetch(names: Sequence[str]) -> list[Path]:
             fetched.update(names)
             if sum(remote.snapshot.files[name] for name in fetched) > self.max_download_bytes:
-                raise DownloadTooLarge(source)
+                raise DownloadTooLarge(remote.name)
             return remote.fetch(names)
 
         return remote.open(config), fetch
@@ -92,6 +93,11 @@ def find_folder(name: str, files: Mapping[str, str | Path]) -> Path | None:
 
 def _is_dataset(source: Path | str) -> bool:
     return isinstance(source, str) or source.is_dir()
+
+
+def _is_empty_shard(path: Path) -> bool:
+    """Spark and filters leave Parquet files without rows, which a user cannot remove from a hub dataset."""
+    return path.suffix == ".parquet" and not count_records(path, (), 1)
 
 
 def _open_files(paths: Sequence[Path]) -> tuple[Dataset, Fetch]:

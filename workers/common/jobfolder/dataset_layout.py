@@ -38,6 +38,7 @@ PREFERRED_EXTENSIONS = ("csv", "json", "jsonl", "arrow", "parquet")
 ANNOTATIONS = re.compile(r"(.*/)?metadata\.(csv|jsonl|parquet)")
 """Such files decide the format only if there are no others."""
 NUMBERED_FILE = re.compile(r"data/([^/]*?)-\d{5}-of-\d{5}[^/]*\.[^/]*")
+SERIES_MEMBER = re.compile(r"(.*)\d{5}-of-(\d{5})\D[^/]*")
 KEYWORDS = {
     "train": ("train", "training"),
     "validation": ("validation", "valid", "dev", "val"),
@@ -95,10 +96,16 @@ class Dataset:
         return selected
 
     def describe(self, expression: str, chosen: Sequence[str]) -> Reason:
-        """Return a note that names the files of an expression."""
+        """Return a note that names the files of an expression, and any shards that are missing."""
         names = [*dict.fromkeys(chosen)]
         where = {"name": self.name, "config": self.config, "split": expression}
-        return Reason.of("dataset_files", count=len(names), files=abridge(names), **where)
+        note = Reason.of("dataset_files", count=len(names), files=abridge(names), **where)
+        series = Counter(each.groups() for each in map(SERIES_MEMBER.fullmatch, {*self.list_files(expression)}) if each)
+        for (prefix, total), found in sorted(series.items()):
+            if found < int(total):
+                files = f"{prefix}*-of-{total}"
+                return Reason.of("dataset_shards_missing", why=note, files=files, found=found, total=int(total))
+        return note
 
     def describe_unused(self, used: Collection[str]) -> list[Reason]:
         """Return a note that names the other files, if there are any. Data comes first, since the list is abridged."""
@@ -170,15 +177,23 @@ def group_files(files: Sequence[str]) -> Dataset:
     return Dataset(abridge(files, 3), {"train": [*files]}, files)
 
 
+def is_alias(root: Path, folder: Path) -> bool:
+    """Return whether a subfolder is a link that would repeat files: one into `root`, or to a folder above the link."""
+    if not folder.is_symlink():
+        return False
+    target = folder.resolve()
+    return target.is_relative_to(root.resolve()) or folder.parent.resolve().is_relative_to(target)
+
+
 def list_folder(folder: Path) -> list[str]:
-    """Return the relative paths of a folder's files, except those in hidden folders. Raises ProgramError."""
+    """Return the relative paths of a folder's files, except in hidden folders and aliases. Raises ProgramError."""
 
     def refuse(error: OSError) -> None:
         raise ProgramError(Reason.of("text_unreadable", file=str(error.filename), why=error)) from error
 
     files: list[str] = []
     for parent, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
-        folders[:] = [name for name in folders if not name.startswith(".")]
+        folders[:] = [name for name in folders if not (name.startswith(".") or is_alias(folder, Path(parent, name)))]
         files += [Path(parent, name).relative_to(folder).as_posix() for name in names]
     return files
 
@@ -187,7 +202,7 @@ def open_dataset(
     name: str, files: Collection[str], config: str | None, read: Callable[[str], bytes], parse_yaml: ParseYaml
 ) -> Dataset:
     """Find a configuration's splits among relative paths. Only CARD_FILES are read. Raises ProgramError."""
-    script = posixpath.basename(name.partition("@")[0].rstrip("/")) + ".py"
+    script = posixpath.basename(name.rstrip("/")).partition("@")[0] + ".py"
     if script in files:
         raise ProgramError(Reason.of("dataset_script", name=name, file=script))
     files = sorted(files)

@@ -27,9 +27,8 @@ UNSUPPORTED_SIGNATURES = {
     b"\x04\x22\x4d\x18": "LZ4",
     b"SQLite format 3\0": "SQLite",
     b"Obj\x01": "Avro",
-    b"\xff\xff\xff\xff": "Arrow",
-    b"version https://git-lfs": "Git LFS pointer",
 }
+SIGNATURE_ERRORS = {b"\xff\xff\xff\xff": "text_arrow", b"version https://git-lfs": "text_lfs_pointer"}
 ARCHIVE_STARTS = {
     "WARC/WET": re.compile(rb"(\xef\xbb\xbf)?\s*WARC/\d+\.\d+\r?\n[\w-]+:"),
     "ARC": re.compile(rb"filedesc://\S+ [\d.]+ \d{14} "),
@@ -115,6 +114,9 @@ def _refuse_container(file: str, head: bytes) -> None:
     for signature, name in UNSUPPORTED_SIGNATURES.items():
         if head.startswith(signature):
             raise ProgramError(Reason.of("text_format", file=file, format=name))
+    for signature, code in SIGNATURE_ERRORS.items():
+        if head.startswith(signature):
+            raise ProgramError(Reason.of(code, file=file))
     if is_compressed(head) or head.startswith(tuple(SIGNATURES)):
         raise ProgramError(Reason.of("text_compressed_again", file=file))
 

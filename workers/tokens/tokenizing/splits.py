@@ -4,14 +4,23 @@ A hub file's location is hf://datasets/OWNER/NAME@COMMIT/PATH, which is the same
 a file downloads it, so the file is not divided among ranks.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import groupby
+from pathlib import Path
 
 import msgspec
 
 from workers.common.errors import ProgramError
-from workers.common.jobfolder.dataset_layout import CARD_FILES, Dataset, Span, group_files, is_dataset_id, open_dataset
+from workers.common.jobfolder.dataset_layout import (
+    CARD_FILES,
+    Dataset,
+    Span,
+    group_files,
+    is_alias,
+    is_dataset_id,
+    open_dataset,
+)
 from workers.common.messages.reason import Reason
 from workers.tokens.locations import Location, open_location
 from workers.tokens.stores import BROKEN_LINK
@@ -46,8 +55,7 @@ class SplitInputs:
             names = [name for name, _ in chosen]
             self.notes += [dataset.describe(split, names), *dataset.describe_unused(names)]
             selected += [(inputs[name], span) for name, span in chosen]
-        if broken := [each.location for each, _ in selected if each.version == BROKEN_LINK]:
-            raise ProgramError(Reason.of("tokenize_input_missing", location=min(broken)))
+        _refuse_broken_links(each for each, _ in selected)
         return selected
 
     def download(self, unit: Unit) -> Unit:
@@ -80,8 +88,10 @@ class SplitInputs:
             if is_dataset:
                 yield from filter(None, map(datasets.get, texts))
                 continue
-            listed, ignored = list_inputs([open_location(text, self._environment) for text in texts], output)
-            inputs = {each.location: each for each in listed}
+            # A slice counts the records in the order of the arguments.
+            listings = [list_inputs([open_location(text, self._environment)], output) for text in texts]
+            inputs = {each.location: each for listed, _ in listings for each in listed}
+            ignored = [name for _, names in listings for name in names]
             dataset = group_files([*inputs])
             yield Dataset(dataset.name, dataset.splits, [*inputs, *ignored]), inputs
 
@@ -101,6 +111,10 @@ class SplitInputs:
         listed += filter(None, ((folder / name).stat() for name in CARD_FILES))  # listings omit hidden files
         files = [file for file in listed if not str(file).startswith(str(output / ""))]
         inputs = {str(each).removeprefix(str(folder / "")): Input(str(each), each.size, each.version) for each in files}
+        if text.startswith("/"):
+            aliased = cache(lambda parent: is_alias(Path(text), text / parent))
+            inputs = {name: each for name, each in inputs.items() if not any(map(aliased, Path(name).parents[:-1]))}
+        _refuse_broken_links(inputs[name] for name in CARD_FILES if name in inputs)
         parse = partial(parse_yaml, self._hub.access)
         return open_dataset(text, inputs, config, lambda name: (folder / name).read() or b"", parse), inputs
 
@@ -111,3 +125,8 @@ class SplitInputs:
             source = InputSource(item.open(self._environment))
             self._counts[key] = count_records(source, self._settings, limit)
         return self._counts[key]
+
+
+def _refuse_broken_links(inputs: Iterable[Input]) -> None:
+    if broken := [each.location for each in inputs if each.version == BROKEN_LINK]:
+        raise ProgramError(Reason.of("tokenize_input_missing", location=min(broken)))

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import msgspec
 
 from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.jobfolder.bundle import BundleError, check_name
 from workers.common.jobfolder.dataset_layout import Dataset, open_dataset
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
@@ -88,6 +89,11 @@ class HubDataset:
 
     def fetch(self, files: Sequence[str]) -> list[Path]:
         """Return the paths of files in this node's cache, after downloading those that are missing."""
+        try:
+            for file in files:
+                check_name(file)  # an existing file outside the cache would count as downloaded
+        except BundleError as error:
+            raise ProgramError(Reason.from_error(error)) from error
         folder = self._repository.download(self.snapshot, [*dict.fromkeys(files)])
         return [folder / file for file in files]
 

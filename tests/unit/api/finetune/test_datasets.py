@@ -4,8 +4,11 @@ import json
 import re
 from dataclasses import replace
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+from api.cli import sweeps
 from api.finetune import preflight
 from api.finetune.resuming import list_changed_options
 from tests.support.datasets.tiny_chat_model import write_model
@@ -14,6 +17,7 @@ from tests.support.servers.mock_hub import replace_hub_variables, serve_hub
 from tests.unit.api.finetune.test_finetune import run_dry, sdk  # noqa: F401 - a fixture
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import packing
+from workers.common.storage.checkpoints.lineage import copy_inputs
 from workers.common.wire.hub_access import HubAccess
 from workers.program import Context
 from workers.recipes.finetune import FOLDER
@@ -67,6 +71,25 @@ def test_a_folder_uploads_only_its_splits_and_names_the_other_files(sdk):  # noq
     assert "Q8" in preview["sample"][0]["text"]
     assert has_code(preview["notes"][0]["text"], "dataset_files", files="en/train-1.jsonl, en/train-2.jsonl")
     assert has_code(done["warnings"][-1], "dataset_unused", files="zh/train.jsonl")
+    done = sdk.finetune("base", "qa/en", validation_data="qa/en", dry_run=True)
+    assert not any(has_code(warning, "dataset_unused") for warning in done["warnings"])
+
+
+def test_a_shard_without_rows_is_passed_over(access, tmp_path):
+    (tmp_path / "spark").mkdir()
+    for name, texts in {"a": [], "b": ["text"]}.items():
+        pq.write_table(pa.table({"text": pa.array(texts, pa.string())}), tmp_path / f"spark/{name}.parquet")
+    paths, *_ = select_data(ModelSource(access), {}, Context(0, {}, tmp_path), "spark", (), TextOptions(32))
+    assert [path.name for path in paths] == ["b.parquet"]
+
+
+def test_a_listing_cannot_name_a_file_outside_the_cache(hub, access, tmp_path):
+    names = [str(tmp_path / "qa/en/test.jsonl"), "../../../../../qa/en/test.jsonl"]
+    hub.push("datasets/acme/qa", dict.fromkeys(names, b"{}"))
+    dataset = HubDataset(ModelSource(access), "acme/qa")
+    for name in names:
+        with pytest.raises(ProgramError, match=pattern("file_name_outside")):
+            dataset.fetch([name])
 
 
 def test_a_dry_run_downloads_only_the_files_of_its_slice(hub, monkeypatch):
@@ -94,6 +117,8 @@ def test_a_dry_run_downloads_only_the_files_of_its_slice(hub, monkeypatch):
         ("qa/em", pattern("dataset_no_path")),
         ("q/train.jsonl", pattern("dataset_no_path")),
         ("qa/en --validation-data held.jsonl", pattern("dataset_no_path")),
+        ("clone", pattern("text_lfs_pointer")),
+        ("saved", pattern("text_arrow")),
         ("qa", pattern("dataset_needs_config", configs="en, zh")),
         ("qa/en qa/en/test.jsonl", pattern("dataset_repeated")),
         ("qa/en/test.jsonl --dataset-config en", pattern("dataset_config_for_files")),
@@ -101,7 +126,10 @@ def test_a_dry_run_downloads_only_the_files_of_its_slice(hub, monkeypatch):
         ("qa/en --eval-split test --validation 0.1", "--validation is 0.1"),
     ],
 )
-def test_a_mistake_is_refused_without_a_request(line, message, hub):
+def test_a_mistake_is_refused_without_a_request(line, message, hub, tmp_path):
+    for name, content in {"clone/a.parquet": b"version https://git-lfs", "saved/a.arrow": b"\xff" * 4}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes(content)
     result = run_dry(f"base {line}")
     assert result.exit_code
     assert re.search(message, result.output)
@@ -119,7 +147,7 @@ def test_a_slice_gives_the_samples_of_a_file_with_those_records(access, tmp_path
         assert read("qa/en", f"train[{start}:{stop}]") == read("part.jsonl", None)
 
 
-def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, access):  # noqa: F811
+def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, access, tmp_path):  # noqa: F811
     def pin(job):
         return HubDataset(ModelSource(access, None, bench.storage, job), "acme/qa").snapshot.commit
 
@@ -128,8 +156,13 @@ def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, ac
     done = sdk.finetune("base", "acme/qa")
     assert (done["spec"]["params"]["data"], done["preview"]["counts"]["records"]) == (["acme/qa"], 9)
     assert pin(done["id"]) == first
+    (tmp_path / "sweep.yaml").write_text("finetune: {model: base, data: acme/qa, validation_data: acme/qa}\nspace: {}")
+    params = sweeps._read_sweep(sdk, tmp_path / "sweep.yaml", None, [])[0]["job"]["params"]
+    assert [*params["data"], params["validation_data"]] == [f"acme/qa@{first}"] * 2
+    copy_inputs(bench.storage, done["id"], "resumed")
     second = hub.push("datasets/acme/qa", {"qa.py": b"raise SystemExit"})
     assert [pin(job) for job in (done["id"], sdk.clone(done["id"], {})["id"], "new")] == [first, first, second]
+    assert pin("resumed") == first
     with pytest.raises(ProgramError, match=pattern("dataset_script", file="qa.py")):
         HubDataset(ModelSource(access, None, bench.storage, "new"), "acme/qa").open(None)
     assert hub.downloads == ["train.jsonl"]

@@ -61,6 +61,24 @@ def test_a_file_with_two_keywords_is_read_once():
     assert open_files("train_x.train.jsonl").splits == {"train": ["train_x.train.jsonl"]}
 
 
+def test_a_link_to_a_folder_repeats_no_file(tmp_path):
+    write_layout(tmp_path, "qa/v2/a.jsonl disk/b.jsonl")
+    for link, target in {"latest": "v2", "v2/up": "../..", "more": "../disk", "more/self": "."}.items():
+        (tmp_path / "qa" / link).symlink_to(target)
+    assert sorted(list_folder(tmp_path / "qa")) == ["more/b.jsonl", "v2/a.jsonl"]
+
+
+def test_a_script_is_found_in_a_path_with_an_at_sign():
+    with pytest.raises(ProgramError, match=pattern("dataset_script")):
+        open_dataset("/home/li@corp/qa", ["qa.py", "train.jsonl"], None, bytes, yaml.safe_load)
+
+
+def test_the_note_on_a_split_counts_its_missing_shards():
+    files = [f"data/train-0000{n}-of-00003-{n}f.parquet" for n in range(3)]
+    assert not has_code(open_files(" ".join(files)).describe("train[:1]", files[:1]), "dataset_shards_missing")
+    assert has_code(open_files(files[0]).describe("train", files[:1]), "dataset_shards_missing", found=1, total=3)
+
+
 def test_the_notes_name_the_files_that_are_not_read():
     [note] = open_files("a.csv b.csv c.parquet Notes.md README.md .gitattributes", b"").describe_unused(["a.csv"])
     assert has_code(note, "dataset_unused", files="b.csv, c.parquet, Notes.md")

@@ -27,14 +27,22 @@ def format_parquet(texts):
 def test_a_folder_is_read_whole_unless_a_split_is_named(create_job, encode, tmp_path, capsys):
     create_job(FILES).run()
     assert read_documents(tmp_path / "out") == encode(TEXTS[10:12] + TEXTS[:10])
+    (tmp_path / "in/v2").mkdir()
+    (tmp_path / "in/train-2.jsonl").rename(tmp_path / "in/v2/train-2.jsonl")
+    (tmp_path / "in/latest").symlink_to("v2")
     create_job({}, "slice", split="train[30%:-20%]+train[:1]").run(ranks=2)
     assert read_documents(tmp_path / "slice") == encode(TEXTS[3:8] + TEXTS[:1])
     assert has_code(capsys.readouterr().out, "dataset_unused", count=1, files="test.jsonl")
+    (tmp_path / "in/README.md").symlink_to("../blobs/deleted")
+    with pytest.raises(ProgramError, match=pattern("tokenize_input_missing")):
+        create_job({}, "broken", split="train").run()
 
 
 def test_named_files_form_one_split(create_job, encode, tmp_path):
     create_job(FILES, inputs=[str(tmp_path / "in/train-*")], split="train[4:6]").run()
     assert read_documents(tmp_path / "out") == encode(TEXTS[4:6])
+    create_job({}, "named", inputs=[str(tmp_path / f"in/train-{n}.jsonl") for n in (2, 1)], split="train[4:6]").run()
+    assert read_documents(tmp_path / "named") == encode([TEXTS[9], TEXTS[0]])
     with pytest.raises(ProgramError, match=pattern("dataset_no_records")):
         create_job({"a.txt": "a\nb"}, "text", inputs=[str(tmp_path / "in/a.txt")], split="train[:1]").run()
 
