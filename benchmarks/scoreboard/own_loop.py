@@ -27,7 +27,8 @@ SCRIPTS = ROOT / "benchmarks" / "programs" / "own_loop"
 KILL_STEPS = 100_000, 105_000
 IN_FLIGHT_SECONDS = 0.1
 POLL_SECONDS = 0.05
-ROUNDS = 5
+ROUNDS = 11
+"""Step times differ by 15 % between processes, so many short runs resolve more than a few long ones."""
 
 
 def measure(request: Request) -> Iterator[Result]:

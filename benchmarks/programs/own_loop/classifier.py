@@ -13,8 +13,8 @@ import mindspore.dataset as ds
 import numpy as np
 from mindspore import nn
 
-EPOCHS = 4
-BATCHES = 200
+EPOCHS = 3
+BATCHES = 100
 
 ms.set_seed(1)
 pixels = np.random.RandomState(0).randint(0, 256, (BATCHES * 64, 28, 28, 1), np.uint8)
