@@ -12,7 +12,6 @@ from service.planning.configs import parse_config
 from service.planning.transformer import Transformer
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.wire.hub_access import HubAccess
 from workers.recipes.finetune.models import merge_config, read_config, read_teacher_config
 from workers.recipes.finetune.models.config import PREDICTION_LAYERS, Config
 from workers.recipes.finetune.settings import Params, derive_teacher_params
@@ -50,9 +49,9 @@ class CheckedModel:
     notes: tuple[Reason, ...] = ()
 
 
-def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
+def check_model(params: Params, hub: ModelSource, scratch: Path) -> CheckedModel:
     """Check the model. A changed tokenizer is written to `scratch`. Raises ValueError or ProgramError."""
-    model, adapter = fetch_parts(ModelSource(hub), params.model or "", params.revision, params.adapter, weights=False)
+    model, adapter = fetch_parts(hub, params.model or "", params.revision, params.adapter, weights=False)
     given = read_config_file(model)
     _refuse_classifier(model.name, given)
     _, config = read_config(given, params)
@@ -78,10 +77,10 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
     return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), shape, config, notes)
 
 
-def check_teacher(params: Params, student: CheckedModel, hub: HubAccess) -> tuple[Transformer | None, list[Reason]]:
+def check_teacher(params: Params, student: CheckedModel, hub: ModelSource) -> tuple[Transformer | None, list[Reason]]:
     """Return the teacher's sizes, and notes. The job also compares the weights. Raises ValueError or ProgramError."""
     name = str(params.teacher)
-    model, adapter = fetch_teacher(ModelSource(hub), name, params.teacher_revision, weights=False)
+    model, adapter = fetch_teacher(hub, name, params.teacher_revision, weights=False)
     given = read_config_file(model)
     _, config = read_teacher_config(given, params)
     if not (adapter or params.config) and model.folder.samefile(student.tokenizer):

@@ -57,11 +57,13 @@ def run_preflight(
     notes = _check_prompts(files[params.eval_prompts]) if params.eval_prompts and params.eval_prompts in files else []
     if params.is_on_policy:
         notes += _check_rollouts(spec, params, files)
+    access = access or SourceAccess()
+    source = ModelSource(hub, pins=access.inherited)
     if params.is_pretraining:
         with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
-            report = check_pretraining(spec, params, hub, access or SourceAccess(), Path(scratch))
+            report = check_pretraining(spec, params, source, access, Path(scratch))
     else:
-        report = _check_finetuning(spec, params, files, hub, max_records, is_legacy)
+        report = _check_finetuning(spec, params, files, source, max_records, is_legacy)
     return report.model_copy(update={"notes": [*report.notes, *map(Message.of, notes)]})
 
 
@@ -93,7 +95,7 @@ def _check_finetuning(
     spec: JobFields,
     params: Params,
     files: Mapping[str, Path],
-    hub: HubAccess,
+    hub: ModelSource,
     max_records: int | None,
     is_legacy: bool,
 ) -> Report:
@@ -145,7 +147,7 @@ def _check_data(  # noqa: PLR0913 - each is an independent input of the check
     params: Params,
     model: CheckedModel,
     files: Mapping[str, Path],
-    hub: HubAccess,
+    hub: ModelSource,
     max_records: int | None,
     is_legacy: bool,
 ) -> Report:
@@ -156,7 +158,7 @@ def _check_data(  # noqa: PLR0913 - each is an independent input of the check
     with refusing("data"):
         batch = spec.micro_batch_count * spec.shard_batch
         options = select_objective(params).select_text_options(model.vocab_size, batch) | params.split_options
-        resolver = SourceResolver(ModelSource(hub), TextOptions(**options, is_legacy=is_legacy), MAX_DATASET_BYTES)
+        resolver = SourceResolver(hub, TextOptions(**options, is_legacy=is_legacy), MAX_DATASET_BYTES)
         try:
             training, validation, selected = resolver.resolve(
                 *([sources[name] for name in names] for names in (params.data, held_out))

@@ -13,7 +13,6 @@ from api.finetune.source_checks import SourceAccess, Survey, plan_mixture, read_
 from service.planning.transformer import Transformer
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobFields
-from workers.common.wire.hub_access import HubAccess
 from workers.numerics.policies.lr_schedule import RemainingSchedule
 from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.pretraining import describe_new_model, read_vocab_size, require_tokenizer
@@ -24,7 +23,7 @@ from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 MAX_SIMILAR_NOTES = 5
 
 
-def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: SourceAccess, scratch: Path) -> Report:
+def check_pretraining(spec: JobFields, params: Params, hub: ModelSource, access: SourceAccess, scratch: Path) -> Report:
     """Return the plan of a pretraining job. `scratch` is a temporary folder. Raises Refusal."""
     check = _check_pretrained if params.is_pretrained else _check_from_scratch
     with refusing("sources"):
@@ -64,7 +63,7 @@ def _abridge_notes(notes: list[Reason]) -> list[Message]:
 
 
 def _check_pretrained(
-    params: Params, survey: Survey, hub: HubAccess, scratch: Path
+    params: Params, survey: Survey, hub: ModelSource, scratch: Path
 ) -> tuple[str | None, Config, Transformer | None, list[Reason]]:
     """Return the model's revision, its configuration, its sizes and notes."""
     with refusing("model"):
@@ -77,16 +76,16 @@ def _check_pretrained(
 
 
 def _check_from_scratch(
-    params: Params, survey: Survey, hub: HubAccess, scratch: Path
+    params: Params, survey: Survey, hub: ModelSource, scratch: Path
 ) -> tuple[str | None, Config, Transformer | None, list[Reason]]:
     """Like `_check_pretrained`. The sizes are None if the vocabulary depends on a source that was not read."""
     field = "model" if params.model else "config"
     with refusing(field):
-        base = ModelSource(hub).fetch_metadata(params.model, params.revision) if params.model else None
+        base = hub.fetch_metadata(params.model, params.revision) if params.model else None
         given = read_config_file(base) if base else {}
         vocab_size = read_vocab_size(given, params)
     with refusing("tokenizer"):
-        tokenizer = ModelSource(hub).fetch_metadata(params.tokenizer) if params.tokenizer else base
+        tokenizer = hub.fetch_metadata(params.tokenizer) if params.tokenizer else base
     vocabulary = _match_vocabulary(params, survey, tokenizer, vocab_size, scratch)
     is_open = not (vocab_size or vocabulary.size or survey.is_complete)
     with refusing(field):

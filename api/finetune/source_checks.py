@@ -57,7 +57,7 @@ class SourceAccess:
     variables: Mapping[str, str] | None = None
     """The user's own variables, which stand for the team's secrets. The service has none, and contacts no S3 store."""
     inherited: Mapping[str, str] = field(default_factory=dict)
-    """The catalogs of the job in `start_from` as JSON, by the names of their corpora."""
+    """The catalogs of the job in `start_from` as JSON, by the names of their corpora, and its `read_pins`."""
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from workers.common.errors import ProgramError
 from workers.common.jobfolder.dataset_layout import Dataset, Span, group_files, list_folder, open_dataset
 from workers.common.messages.reason import Reason
 from workers.text.documents import TextOptions
-from workers.text.readers.files import detect_format, open_parquet, scan_file
+from workers.text.readers.files import SUFFIXES, detect_format, get_suffix, open_parquet, scan_file
 from workers.text.readers.record import count_parsed
 from workers.weights.pretrained.datasets import HubDataset, parse_yaml
 from workers.weights.pretrained.hub import ModelSource
@@ -52,6 +52,7 @@ class SourceResolver:
     def _select(
         self, sources: Sequence[Path | str], split: str | None, *, is_validation: bool
     ) -> Iterator[tuple[Path, Span | None]]:
+        fields = self.options.map_columns().fields
         for is_dataset, group in groupby(sources, _is_dataset):
             for dataset, fetch in map(self._open, group) if is_dataset else [_open_files([*map(Path, group)])]:
                 expression = split or (dataset.validation_split if is_validation else "train")
@@ -61,7 +62,7 @@ class SourceResolver:
                     self.notes.append(dataset.describe(expression, names))
                     self._used.setdefault(dataset.name, (dataset, set()))[1].update(names)
                 files = [*zip(fetch(names), (span for _, span in selected), strict=True)]
-                yield from [file for file in files if not (is_dataset and _is_empty_shard(file[0]))] or files
+                yield from [file for file in files if not (is_dataset and _is_empty_shard(file[0], fields))] or files
 
     def _open(self, source: Path | str) -> tuple[Dataset, Fetch]:
         config = self.options.dataset_config
@@ -95,9 +96,12 @@ def _is_dataset(source: Path | str) -> bool:
     return isinstance(source, str) or source.is_dir()
 
 
-def _is_empty_shard(path: Path) -> bool:
-    """Spark and filters leave Parquet files without rows, which a user cannot remove from a hub dataset."""
-    return path.suffix == ".parquet" and not count_records(path, (), 1)
+def _is_empty_shard(path: Path, fields: Collection[str]) -> bool:
+    """Spark and filters leave files without records, which a user cannot remove from a hub dataset."""
+    kind = SUFFIXES.get(get_suffix(path.name))
+    if kind == "parquet":
+        return not count_records(path, (), 1)
+    return kind in ("json", "table") and next(scan_file(path, fields, accepts_empty=True), None) is None
 
 
 def _open_files(paths: Sequence[Path]) -> tuple[Dataset, Fetch]:
@@ -112,6 +116,6 @@ def count_records(path: Path, fields: Collection[str], limit: int | None) -> int
             with open_parquet(path) as file:
                 return int(min(file.metadata.num_rows, limit or math.inf))
         case "json" | "table":
-            return count_parsed(scan_file(path, fields), limit)
+            return count_parsed(scan_file(path, fields, accepts_empty=True), limit)
         case _:
             raise ProgramError(Reason.of("dataset_no_records", file=path.name))

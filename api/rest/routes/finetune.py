@@ -54,7 +54,7 @@ from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.checkpoints.corpora import read_catalogs
-from workers.common.storage.checkpoints.lineage import Checkpoint, read_summaries
+from workers.common.storage.checkpoints.lineage import Checkpoint, read_pins, read_summaries
 from workers.isolation.sandbox import open_sandbox
 from workers.numerics.numeric_class import has_legacy_text
 from workers.recipes.finetune import FOLDER
@@ -257,7 +257,8 @@ def check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:
 def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str) -> Report:
     try:
         box = open_sandbox(back.isolation, team) if back.isolation else None
-        inherited = read_catalogs(back.storage, spec.start_from.job) if spec.start_from else {}
+        source = spec.start_from.job if spec.start_from else None
+        inherited = read_catalogs(back.storage, source) | read_pins(back.storage, source) if source else {}
         return run_isolated(spec, files, back.hub, box, back.is_one_machine, inherited, _has_legacy_source(spec, back))
     except CannotIsolate as error:
         return report_skipped(Reason.from_error(error))

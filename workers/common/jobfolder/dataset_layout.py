@@ -27,7 +27,10 @@ FRONT_MATTER = re.compile(r"\s*---[ \t]*[\r\n]+(.*?)[\r\n]---[ \t]*([\r\n]|\Z)",
 METADATA_FILES = {"README.md", "config.json", "dummy_data.zip"} | {
     f"dataset_{name}.json" for name in ("info", "infos", "dict")
 }
-READER_OPTIONS = {"field", "filters", "columns", "usecols", "names", "column_names", "header", "skiprows", "nrows"}
+READER_OPTIONS = {
+    *("field", "filters", "columns", "usecols", "names", "column_names", "header", "skiprows", "skipfooter", "nrows"),
+    *("comment", "quoting", "quotechar", "escapechar", "sample_by"),
+}
 """The keys of a configuration that would give other records than the files have."""
 FORMATS = {"jsonl": "json", "ndjson": "json", "tsv": "csv"} | {
     name: name for name in ("json", "csv", "parquet", "txt", "arrow", "tar", "zip", "xml")
@@ -259,7 +262,7 @@ def _match_declared(files: Sequence[str], paths: str | list[str]) -> list[str]:
     """Return the files of `data_files`. One that is named without wildcards is kept, also if it does not exist."""
     found: list[str] = []
     for pattern in map(posixpath.normpath, [paths] if isinstance(paths, str) else paths):
-        found += filter(_list_extensions, _match(files, pattern)) if re.search(r"[*?\[]", pattern) else [pattern]
+        found += _keep_main_format(_match(files, pattern)) if re.search(r"[*?\[]", pattern) else [pattern]
     return found
 
 

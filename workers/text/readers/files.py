@@ -148,7 +148,9 @@ def read_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
         yield record
 
 
-def scan_file(path: Path, fields: Collection[str], *, parses_json: bool = False) -> Iterator[Record]:
+def scan_file(
+    path: Path, fields: Collection[str], *, parses_json: bool = False, accepts_empty: bool = False
+) -> Iterator[Record]:
     """Yield a file's records, and one with `error` for each line that cannot be parsed.
 
     Names that differ from one of `fields` only in case or padding are normalized. Without `parses_json`, values of
@@ -163,7 +165,7 @@ def scan_file(path: Path, fields: Collection[str], *, parses_json: bool = False)
                 if field and field not in record:
                     record[field] = record.pop(name)
             yield record
-    if record is None:
+    if record is None and not accepts_empty:
         raise ProgramError(Reason.of("text_empty", file=path.name))
 
 

@@ -155,5 +155,15 @@ def slice_records(records: Iterable[Record], start: int, stop: int | None) -> It
 
 
 def count_parsed(records: Iterable[Record], limit: int | None) -> int:
-    """Return the number of records as `slice_records` counts them, up to `limit`."""
-    return sum(not _is_unparsed(record) for record in slice_records(records, 0, limit))
+    """Return the number of records as `slice_records` counts them, up to `limit`.
+
+    Raises ProgramError if no line can be parsed, because a slice would pass over the file without reporting it.
+    """
+    count = 0
+    error = None
+    for record in slice_records(records, 0, limit):
+        count += not _is_unparsed(record)
+        error = error or record.error
+    if error and not count:
+        raise error
+    return count

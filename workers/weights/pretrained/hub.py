@@ -7,8 +7,8 @@ at submission would miss programs that call `ctx.pretrained` themselves.
 import hashlib
 import os
 import re
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 
@@ -53,6 +53,8 @@ class ModelSource:
     storage: Storage | None = None
     """Where the job's revisions are pinned. None outside a job."""
     job: str = ""
+    pins: Mapping[str, str] = field(default_factory=dict)
+    """Outside a job, the snapshots that the checked job will inherit, as `read_pins` returns them."""
 
     def fetch(
         self, model: str | Path, revision: str | None = None, *, weights: bool = True, accepts_adapter: bool = False
@@ -104,11 +106,14 @@ class ModelSource:
 
     def pin(self, repository: Repository, revision: str, prefix: str = "") -> HubSnapshot:
         """Return the job's snapshot. If ranks race to resolve a moving branch, the first write wins."""
-        if self.storage is None:
-            return repository.resolve(revision)
         suffix = "" if repository.needs_weights else " without weights"  # such a snapshot may not list them
         digest = hashlib.sha256(f"{repository.name}@{revision}{suffix}".encode()).hexdigest()
-        key = f"{revisions_folder(self.job)}/{prefix}{digest}.json"
+        name = f"{prefix}{digest}.json"
+        if name in self.pins:
+            return msgspec.json.decode(self.pins[name], type=HubSnapshot)
+        if self.storage is None:
+            return repository.resolve(revision)
+        key = f"{revisions_folder(self.job)}/{name}"
         while (pinned := self.storage.read(key)) is None:
             self.storage.put(key, msgspec.json.encode(repository.resolve(revision)))
         return msgspec.json.decode(pinned, type=HubSnapshot)

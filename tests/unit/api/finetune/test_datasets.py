@@ -11,12 +11,14 @@ import pytest
 from api.cli import sweeps
 from api.finetune import preflight
 from api.finetune.resuming import list_changed_options
+from api.rest.routes.finetune import _check_files
 from tests.support.datasets.tiny_chat_model import write_model
 from tests.support.messages import has_code, pattern
 from tests.support.servers.mock_hub import replace_hub_variables, serve_hub
 from tests.unit.api.finetune.test_finetune import run_dry, sdk  # noqa: F401 - a fixture
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import packing
+from workers.common.spec.model import JobSpec
 from workers.common.storage.checkpoints.lineage import copy_inputs
 from workers.common.wire.hub_access import HubAccess
 from workers.program import Context
@@ -62,6 +64,11 @@ def access(hub, tmp_path):
     return HubAccess({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "cache")})
 
 
+def select_names(access, base, name, split=None):
+    paths, *_ = select_data(ModelSource(access), {}, Context(0, {}, base), name, (), TextOptions(32, split=split))
+    return [path.name for path in paths]
+
+
 def test_a_folder_uploads_only_its_splits_and_names_the_other_files(sdk):  # noqa: F811
     done = sdk.finetune("base", "qa", dataset_config="en", split="train[40%:60%]", eval_split="test[1:]", dry_run=True)
     assert sorted(done["spec"]["data"]) == sorted(f"qa/{name}" for name in FILES if not name.startswith("zh"))
@@ -79,8 +86,29 @@ def test_a_shard_without_rows_is_passed_over(access, tmp_path):
     (tmp_path / "spark").mkdir()
     for name, texts in {"a": [], "b": ["text"]}.items():
         pq.write_table(pa.table({"text": pa.array(texts, pa.string())}), tmp_path / f"spark/{name}.parquet")
-    paths, *_ = select_data(ModelSource(access), {}, Context(0, {}, tmp_path), "spark", (), TextOptions(32))
-    assert [path.name for path in paths] == ["b.parquet"]
+    assert select_names(access, tmp_path, "spark") == ["b.parquet"]
+
+
+@pytest.mark.parametrize("split", ["train", "train[:5]"])
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"a.csv": "text\n", "b.csv": "text\nx\n"},
+        {"a.json": "", "b.json": '{"text": "x"}'},
+        {"README.md": "---\nconfigs: [{config_name: c, data_files: '*'}]\n---", "LICENSE.txt": "x", "b.csv": "text\nx"},
+    ],
+)
+def test_empty_shards_and_files_of_another_format_are_not_read(files, split, access, tmp_path):
+    (tmp_path / "set").mkdir()
+    for name, text in files.items():
+        (tmp_path / "set" / name).write_text(text)
+    assert select_names(access, tmp_path, "set", split) == [max(files)]
+
+
+def test_a_slice_reports_a_shard_of_which_no_line_can_be_parsed(access, tmp_path):
+    (tmp_path / "qa/en/train-1.jsonl").write_text("{'prompt': 'Q'}\n" * 2)
+    with pytest.raises(ProgramError, match=r"train-1\.jsonl, line 1"):
+        select_names(access, tmp_path, "qa/en", "train[:5]")
 
 
 def test_a_listing_cannot_name_a_file_outside_the_cache(hub, access, tmp_path):
@@ -163,6 +191,8 @@ def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, ac
     second = hub.push("datasets/acme/qa", {"qa.py": b"raise SystemExit"})
     assert [pin(job) for job in (done["id"], sdk.clone(done["id"], {})["id"], "new")] == [first, first, second]
     assert pin("resumed") == first
+    resumed = JobSpec.model_validate(done["spec"] | {"start_from": {"job": done["id"]}})
+    assert _check_files(resumed, {}, bench.app.state.backend, "default").counts["records"] == 9
     with pytest.raises(ProgramError, match=pattern("dataset_script", file="qa.py")):
         HubDataset(ModelSource(access, None, bench.storage, "new"), "acme/qa").open(None)
     assert hub.downloads == ["train.jsonl"]

@@ -93,6 +93,7 @@ def test_the_notes_name_the_files_that_are_not_read():
         (CARD_FILES, CARD, "fr", "train", "dataset_no_config"),
         (CARD_FILES, CARD.replace("true", "false"), None, "train", "dataset_needs_config"),
         (CARD_FILES, CARD.replace("default:", "field:"), "中文", "train", "dataset_reader_options"),
+        (CARD_FILES, CARD.replace("default:", "comment:"), "中文", "train", "dataset_reader_options"),
         (CARD_FILES, CARD.replace("z.jsonl", "y.jsonl"), "en", "train", "dataset_files_missing"),
         (CARD_FILES, "---\nconfigs: [en]\n---", None, "train", "dataset_card_invalid"),
         ("a", "", None, "train[:0.5]", "dataset_split_invalid"),

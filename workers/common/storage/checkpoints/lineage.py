@@ -31,6 +31,7 @@ from workers.common.storage.checkpoints.deferred import (
 from workers.common.storage.interface import Storage
 
 DATASET_PIN_PREFIX = "dataset-"
+MAX_PIN_BYTES = 64 << 20
 PIECES_SEPARATOR = b',\n"pieces": '
 """Ends the summary of a manifest. JSON strings cannot contain it."""
 SUMMARY_READ_BYTES = 256 << 10
@@ -515,6 +516,17 @@ def copy_datasets(storage: Storage, source: str, job: str) -> None:
     keys = {key.rpartition("/")[2]: key for key in storage.list(revisions_folder(source))}
     pins = {name: key for name, key in keys.items() if name.startswith(DATASET_PIN_PREFIX)}
     copy_files(storage, {f"{revisions_folder(job)}/{name}": key for name, key in pins.items()})
+
+
+def read_pins(storage: Storage, job: str) -> dict[str, str]:
+    """Return a job's pinned hub revisions as JSON by file name, up to MAX_PIN_BYTES in all."""
+    pins = {}
+    total = 0
+    for key in storage.list(revisions_folder(job)):
+        total += storage.size(key) or 0
+        if total <= MAX_PIN_BYTES and (content := storage.read(key)):
+            pins[key.rpartition("/")[2]] = content.decode(errors="replace")
+    return pins
 
 
 def relocate_inputs(storage: Storage, source: str, job: str) -> dict[str, str]:
