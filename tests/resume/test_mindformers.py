@@ -46,7 +46,7 @@ PYNATIVE = {
     },
     "training": {"steps": 9, "global_batch_size": 4, "local_batch_size": 1},
     "parallelism": {},
-    "train_dataset": {"dataloader": {"type": "HFDataLoader"}},
+    "train_dataset": {"dataloader": {"type": "HFDataLoader", "shuffle": True, "size": 12}},
 }
 
 
@@ -120,6 +120,11 @@ def test_a_legacy_checkpoint_outlives_its_deletion_and_needs_its_ranks(new_job):
     assert read_weight(job) == train(10)
 
 
+def test_a_pause_loses_no_step_with_asynchronous_legacy_saves(new_job):
+    job = new_job(ONE_RANK | {"callbacks": [{"type": "CheckpointMonitor", "async_save": True}]}).run("pause", "step-4")
+    assert continuation(job).step == 4
+
+
 def test_neither_another_run_s_checkpoint_nor_a_half_written_one_is_loaded(new_job):
     """The job continues another with new data, whose position must not be reset again."""
     job = new_job(ONE_RANK | {"use_legacy_format": False, "resume_training": True, "ignore_data_skip": True})
@@ -147,6 +152,23 @@ def test_the_pynative_trainer_resumes_in_a_later_epoch(new_job):
     assert job.run().report.entered == 7
     assert read_weight(job) == read_weight(undisturbed)
     assert (job.report.steps_total, job.report.result.steps) == (9, 9)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "changes", "cause"),
+    [
+        (2, {}, "with shuffled data"),
+        (2, {"training": PYNATIVE["training"] | {"local_batch_size": 4}}, "The batch is too small"),
+        (1, {"train_dataset": {"dataloader": {"type": "HFDataLoader", "size": 16}}}, "steps_per_epoch 4 instead of 3"),
+    ],
+)
+def test_the_pynative_trainer_does_not_continue_with_other_samples(new_job, ranks, changes, cause):
+    job = new_job(PYNATIVE).run("kill", "step-4")
+    job.ranks = ranks
+    (job.workdir / "job.yaml").write_text(json.dumps(PYNATIVE | changes))
+    failure = fail(job)
+    assert cause in failure.summary
+    assert (failure.kind == "storage") == (ranks == 2)  # retried, so that the user can undo the rescale
 
 
 def test_the_pynative_trainer_may_not_drop_samples(new_job):

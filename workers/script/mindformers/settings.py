@@ -37,6 +37,8 @@ def resize(config: Any, ranks: int) -> Settings | None:
         return None
     if replicas == (layout.data_parallel or 1):
         return {}
+    if replicas * layout.model_parallel % (layout.expert_parallel or 1) or replicas < _count_muon_shards(config):
+        return None
     is_pipelined = layout.pipeline_stage > 1
     count_key = "parallel_config.micro_batch_num" if is_pipelined else "runner_config.gradient_accumulation_steps"
     count = config.get_value(count_key) or 1
@@ -48,6 +50,13 @@ def resize(config: Any, ranks: int) -> Settings | None:
     if isinstance(strategy := config.parallel.dataset_strategy, list):
         settings["parallel.dataset_strategy"] = [[replicas, *rest] for _, *rest in strategy]
     return settings | {count_key: new_count}
+
+
+def _count_muon_shards(config: Any) -> int:
+    """Return the number of replicas over which Muon shards its state. Unlike other optimizers, it needs them all."""
+    if config.get_value("optimizer.type") != "Muon" or not config.parallel.enable_parallel_optimizer:
+        return 1
+    return config.get_value("parallel.parallel_optimizer_config.optimizer_weight_shard_size") or 1
 
 
 def resume(config: Any, saved: Saved, rank: int, data_position: int) -> Settings:
@@ -79,6 +88,8 @@ def find_graph_obstacle(config: Any) -> str:
             "callbacks without CheckpointMonitor": "CheckpointMonitor" not in callbacks,
             "no_save_optim: True": config.checkpoint.no_save_optim and not config.use_legacy_format,
             "streaming: True": config.get_value("train_dataset.data_loader.streaming"),
+            # MindFormers then declares a checkpoint complete while its files are still being written.
+            "async_save: process": config.checkpoint.async_save == "process",
             # With these, MindFormers selects the checkpoint itself.
             "health_checkpoint": monitor and monitor.get_value("health_checkpoint.embedding_local_norm_threshold"),
             "MS_ENABLE_TFT": os.environ.get("MS_ENABLE_TFT"),

@@ -36,6 +36,8 @@ class Run(msgspec.Struct, frozen=True):
     ranks: int
     global_batch: int
     steps_total: int
+    epoch_steps: int
+    """It may depend on the number of replicas, whose shards are padded to one length."""
     data_offset: int
     """The data position minus the step."""
     rank_limit: str
@@ -115,6 +117,7 @@ class MindFormers:
             self._ranks,
             config.runner_config.global_batch_size,
             arguments["epoch"] * arguments["sink_size"],
+            config.data_size,
             arguments["train_dataset"].get_init_step() - first_step,
             settings.find_graph_rank_limit(config),
         )
@@ -125,16 +128,32 @@ class MindFormers:
         # It corrects the loss for accumulation. In a pipeline, rank 0 has no loss.
         monitor = config.parallel_config.pipeline_stage == 1 and _find_callback(arguments["callbacks"], "MFLossMonitor")
 
+        def save(context: Any) -> None:
+            saver.on_train_end(context)
+            if run.is_legacy and config.checkpoint.async_save:  # only the next step would record the finished save
+                saver.record_last_ckpt_to_json(
+                    saver.last_epoch_num, saver.last_step_num_in_epoch, saver.last_ckpoint_file
+                )
+
         def end_step(context: Any) -> None:
             step = first_step + context.original_args().cur_step_num
             loss = monitor.loss_list[-1] if monitor else None
-            self._end_step(step, (step - 1) // config.data_size, loss, lambda: saver.on_train_end(context))
+            self._end_step(step, (step - 1) // config.data_size, loss, lambda: save(context))
 
         return end_step
 
     def _hook_pynative_trainer(self, module: ModuleType) -> None:
         self._attempt.has_hooks = True
+        initialize = module.Trainer.__init__
         train = module.Trainer.train
+
+        def initialize_or_refuse(trainer: Any, *args: Any, **kwargs: Any) -> None:
+            try:
+                initialize(trainer, *args, **kwargs)
+            except ValueError as error:  # its checks of the batch size and the parallel layout
+                if self._count_previous_ranks() != self._ranks:
+                    self._refuse(Reason.from_error(error))
+                raise
 
         def configure_and_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             self._attempt.has_hooks = self._accept(settings.find_pynative_obstacle(trainer.config))
@@ -142,6 +161,7 @@ class MindFormers:
                 self._configure_pynative_trainer(trainer)
             return train(trainer, *args, **kwargs)
 
+        module.Trainer.__init__ = initialize_or_refuse
         module.Trainer.train = configure_and_train
 
     def _configure_pynative_trainer(self, trainer: Any) -> None:
@@ -153,6 +173,10 @@ class MindFormers:
             local = config.training.local_batch_size
             self._refuse(Reason.of("mindformers_batch_not_divisible", batch=batch, replicas=replicas, local=local))
         if self._saved is not None:
+            saved_replicas = replicas * self._saved.ranks // self._ranks
+            # A single replica gets no distributed sampler, and the plain one has another permutation.
+            if config.train_dataset.dataloader.shuffle and (replicas == 1) != (saved_replicas == 1):
+                self._refuse(Reason.of("mindformers_shuffle_differs"))
             config.checkpoint.load_path = str(self._saved.path)
             config.checkpoint.no_load_optim = False
             self._note_changes({"checkpoint.load_path": self._saved.path, "checkpoint.no_load_optim": False})
@@ -168,7 +192,8 @@ class MindFormers:
         def on_train_begin(_args: Any, state: Any, **_: Any) -> None:
             step = state.global_step
             offset = 0 if data.get_init_step() else -step  # later releases count the position in micro-batches
-            run = Run(config.checkpoint.save_path, False, self._ranks, batch, state.max_steps, offset, limit)
+            path = config.checkpoint.save_path
+            run = Run(path, False, self._ranks, batch, state.max_steps, state.epoch_step, offset, limit)
             self._begin(run, step, config.checkpoint.save_interleaved_steps, ())
             # The trainer creates an iterator for each epoch, and each would skip all steps of the checkpoint.
             data.set_init_step(data.get_init_step() % data.get_dataset_size())
@@ -201,6 +226,7 @@ class MindFormers:
         for name, found, expected in (
             ("global_batch_size", run.global_batch, first.global_batch),
             ("total_steps", run.steps_total, first.steps_total),
+            ("steps_per_epoch", min(run.epoch_steps, run.steps_total), min(first.epoch_steps, run.steps_total)),
             ("initial_step", step, expected_step),
             ("data_skip_steps", step + run.data_offset, step + first.data_offset),
         ):
@@ -265,9 +291,12 @@ class MindFormers:
         if self._attempt.rank == 0:
             self._attempt.record_text(kind, reason)
 
+    def _count_previous_ranks(self) -> int:
+        return self._saved.ranks if self._saved else self._first.ranks if self._first else self._ranks
+
     def _refuse(self, why: Reason) -> NoReturn:
         """Fail the run. After a rescale it is retried, so that the user can undo that."""
-        ranks = self._saved.ranks if self._saved else self._first.ranks if self._first else self._ranks
+        ranks = self._count_previous_ranks()
         if ranks != self._ranks:
             raise StorageError(Reason.of("mindformers_rescale_refused", now=self._ranks, why=why, again=ranks))
         raise ProgramError(why)

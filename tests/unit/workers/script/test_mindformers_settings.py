@@ -12,7 +12,7 @@ from workers.common.errors import ProgramError
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.wire.hub_access import HubAccess
 from workers.script.mindformers.checkpoints import Linker, find_newest, list_saved
-from workers.script.mindformers.settings import find_graph_rank_limit, resize
+from workers.script.mindformers.settings import find_graph_obstacle, find_graph_rank_limit, resize
 from workers.snapshot.files import FileTracker
 from workers.weights.pretrained.hub import ModelSource
 
@@ -21,12 +21,14 @@ GRAPH_YAML = "run_mode: train\nparallel_config:\n  data_parallel: &dp 2\nparalle
 PYNATIVE_YAML = "training:\n  steps: 10\ntrain_dataset:\n  dataloader: {}\n"
 
 
-def build_config(batch=1, accumulation=1, tensor=1, stages=1, **fields):
+def build_config(batch=1, accumulation=1, tensor=1, stages=1, experts=1, **fields):
     layout = Config(
         data_parallel=4, model_parallel=tensor, context_parallel=1, pipeline_stage=stages, micro_batch_num=4
     )
+    layout.expert_parallel = experts
     runner = Config(batch_size=batch, gradient_accumulation_steps=accumulation)
-    parallel = Config(parallel_mode=1, dataset_strategy=[[4, 1], [4, 1, 1, 1]])
+    parallel = Config(parallel_mode=1, dataset_strategy=[[4, 1], [4, 1, 1, 1]], enable_parallel_optimizer=True)
+    parallel.parallel_optimizer_config = Config(optimizer_weight_shard_size=2)
     return Config(use_parallel=True, parallel_config=layout, runner_config=runner, parallel=parallel, **fields)
 
 
@@ -56,6 +58,8 @@ def test_another_rank_count_keeps_the_global_batch(config, ranks, expected):
         (build_config(), [1, 2, 4]),
         (build_config(tensor=2), [2, 4, 8]),
         (build_config(stages=4), [4, 8, 16]),  # more replicas would leave fewer micro-batches than stages
+        (build_config(tensor=2, experts=4), [4, 8]),
+        (build_config(optimizer=Config(type="Muon")), [2, 4]),
         (build_config(lr_scale=True), [4]),
     ],
 )
@@ -66,6 +70,12 @@ def test_other_rank_counts_do_not_fit(config, counts):
 @pytest.mark.parametrize(("loader", "limit"), [("HFDataLoader", ""), ("TFRecordDataset", "type: TFRecordDataset")])
 def test_a_loader_that_shards_in_another_way_prevents_a_rescale(loader, limit):
     assert find_graph_rank_limit(build_config(train_dataset=Config(data_loader=Config(type=loader)))) == limit
+
+
+@pytest.mark.parametrize(("mode", "obstacle"), [(True, ""), ("process", "async_save: process")])
+def test_saves_in_another_process_prevent_a_resume(mode, obstacle):
+    config = build_config(checkpoint=Config(async_save=mode), callbacks=[Config(type="CheckpointMonitor")])
+    assert find_graph_obstacle(config) == obstacle
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ def save_iteration(root, step, state, previous_step):
 
 
 def save_legacy(root, step, state, previous_step):
-    """Save in the legacy format, which deletes the previous file first."""
+    """Save in the legacy format, which deletes the previous file first. Return the file's name."""
     folder = Path(root, f"rank_{RANK}")
     folder.mkdir(parents=True, exist_ok=True)
     (folder / f"net_rank_{RANK}-{previous_step}_1.safetensors").unlink(missing_ok=True)
@@ -84,7 +84,4 @@ def save_legacy(root, step, state, previous_step):
     point(f"save-{step}", RANKS - 1)
     name = f"net_rank_{RANK}-{step}_1.safetensors"
     state.dump(folder / name, step)
-    replace_json(folder / "meta.json", {"last_epoch": step, "last_step": 1, "last_ckpt_file": name})
-    if RANK < RANKS - 1:
-        barrier()
-    barrier()
+    return name

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import mindspore as ms
-from mindformers.common import RANK, RANKS, State, point, save_iteration, save_legacy
+from mindformers.common import RANK, RANKS, State, barrier, point, replace_json, save_iteration, save_legacy
 from mindformers.config import Config
 
 
@@ -30,6 +30,7 @@ class CheckpointMonitor(ms.Callback):
         self.config = config
         self.state = state
         self.saved_step = 0
+        self.last_step_num_in_epoch = 1
 
     def on_train_step_begin(self, context):
         point(f"step-{context.original_args().cur_epoch_num}")
@@ -40,10 +41,24 @@ class CheckpointMonitor(ms.Callback):
 
     def on_train_end(self, context):
         step = context.original_args().cur_epoch_num
-        if step != self.saved_step:
-            save = save_legacy if self.config.use_legacy_format else save_iteration
-            save(self.config.checkpoint.save_path, step, self.state, self.saved_step)
-            self.saved_step = step
+        if step == self.saved_step:
+            return
+        checkpoint = self.config.checkpoint
+        if self.config.use_legacy_format:
+            self.last_epoch_num = step
+            self.last_ckpoint_file = save_legacy(checkpoint.save_path, step, self.state, self.saved_step)
+            if not checkpoint.async_save:
+                self.record_last_ckpt_to_json(step, 1, self.last_ckpoint_file)
+            if RANK < RANKS - 1:
+                barrier()
+            barrier()
+        else:
+            save_iteration(checkpoint.save_path, step, self.state, self.saved_step)
+        self.saved_step = step
+
+    def record_last_ckpt_to_json(self, epoch, step, file):
+        path = Path(self.config.checkpoint.save_path, f"rank_{RANK}", "meta.json")
+        replace_json(path, {"last_epoch": epoch, "last_step": step, "last_ckpt_file": file})
 
 
 def train(config):
@@ -53,6 +68,7 @@ def train(config):
         config.use_legacy_format = False
     converted = {"load_path": config.load_checkpoint, "no_load_optim": not config.resume_training}
     defaults = {"save_path": f"{config.output_dir}/checkpoint", "save_interleaved_steps": 3}
+    defaults["async_save"] = config.callbacks[0].async_save
     config.checkpoint = Config(converted | defaults | (config.checkpoint or {}))
     path = Path(config.checkpoint.load_path)
     if isinstance(config.resume_training, str):

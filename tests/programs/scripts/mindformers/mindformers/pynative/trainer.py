@@ -10,7 +10,10 @@ class Trainer:
         set_seed(1)
         self.config = config
         config.parallelism.data_parallel = RANKS
-        samples = dataset.NumpySlicesDataset(list(range(12)), ["id"], shuffle=True)
+        if RANKS * config.training.local_batch_size > config.training.global_batch_size:
+            raise ValueError("The batch is too small.")
+        loader = config.train_dataset.dataloader
+        samples = dataset.NumpySlicesDataset(list(range(loader.size)), ["id"], shuffle=loader.shuffle)
         self.train_dataset = samples.batch(config.training.global_batch_size)
         callbacks = [CheckpointCallback()]
         self.callback_handler = SimpleNamespace(callbacks=callbacks, add_callback=callbacks.append)
