@@ -376,7 +376,8 @@ class Client(
         body = options | names | locate_models(model, options.get("adapter")) | locate_teacher(options)
         if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
             # A dry run with the local paths checks the model and the options before a long upload.
-            local_paths: Json = {"data": list(map(str, paths.values()))}
+            datasets = [f"/{name}" for name in inputs.training if name not in paths]
+            local_paths: Json = {"data": [*datasets, *map(str, paths.values())]}
             local_paths |= {
                 option: str(paths.get(name, f"/{name}")) for option, name in names.items() if option in FILE_OPTIONS
             }

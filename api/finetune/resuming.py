@@ -5,7 +5,9 @@ They also refuse an exhausted schedule, which submission predicts here, before t
 """
 
 from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
+from workers.common.errors import ProgramError
 from workers.common.jobfolder import bundle, stored_recipe
+from workers.common.jobfolder.dataset_layout import parse_split
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.model import JobFields
 from workers.common.storage.checkpoints.lineage import Checkpoint
@@ -121,6 +123,34 @@ def explain_rate_rise(source: Json, spec: JobFields, start: Checkpoint) -> list[
 def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> RemainingSchedule:
     updates = start.manifest["head"].get("step_counts", {}).get("applied", start.step)
     return RemainingSchedule(schedule.zero_from, steps, start.step, updates)
+
+
+def find_omitted_split(source: JobFields, clone: JobFields) -> Reason | None:
+    """Return why a clone cannot read a folder's split: `muster finetune` has uploaded only those of its source."""
+    try:
+        uploaded = _list_folder_splits(source)
+        wanted = _list_folder_splits(clone) if clone.data == source.data else []
+    except (ValueError, ProgramError):  # the job reports invalid params
+        return None
+    for folder, config, split in wanted:
+        was_read = any(folder == each[0] for each in uploaded)
+        if was_read and not {(folder, config, split), (folder, config, "all")} & {*uploaded}:
+            return Reason.of("dataset_not_uploaded", name=folder)
+    return None
+
+
+def _list_folder_splits(spec: JobFields) -> list[tuple[str, str | None, str]]:
+    """Return the folder, configuration and split of each selection from a partly uploaded training folder."""
+    params = read_params(spec.params)
+    selections = [(name, params.split or "train") for name in params.data]
+    if params.eval_split and not params.validation_data:
+        selections += [(name, params.eval_split) for name in params.data]
+    return [
+        (name, params.dataset_config, part[1])
+        for name, expression in selections
+        if f"{name}/" not in spec.data and any(file.startswith(f"{name}/") for file in spec.data)
+        for part in parse_split(expression)
+    ]
 
 
 def _read_options(spec: Json) -> Json:

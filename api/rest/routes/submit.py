@@ -21,6 +21,7 @@ from api.finetune.resuming import (
     explain_rate_rise,
     explain_resumed_schedule,
     find_exhausted_schedule,
+    find_omitted_split,
     list_changed_options,
     list_unsupported_options,
 )
@@ -181,6 +182,9 @@ def clone(
     if is_recipe(original):
         wanted = keep_pack_params(wanted, stored)
     draft = SpecDraft.of(update_kept_steps(original, wanted))
+    may_lack_files = is_recipe(original) and "params" in changes and draft.knows("params", "data")
+    if may_lack_files and (omitted := find_omitted_split(original, draft.fields)):
+        raise InvalidFields(field_error("params", None, omitted))
     may_lack_rewards = changes.keys() & {"params", "data"} and draft.knows("bundle", "params", "data")
     if may_lack_rewards and draft.fields.params.get("reward"):
         missing = list_missing_rewards(draft.fields, read_bundle(draft.fields.bundle, back) or b"")

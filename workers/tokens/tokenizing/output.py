@@ -232,7 +232,8 @@ def _format_skipped(plan: Plan, receipts: Iterable[Receipt]) -> Iterator[bytes]:
             for number, code in tally.skipped:
                 place = {"row": number} if tally.has_rows else {"line": lines_before[file] + number}
                 yield msgspec.json.encode({"file": file, **place, "error": code}) + b"\n"
-            lines_before[file] += tally.lines
+            if piece.kind in ("json", "text"):  # other pieces number their lines from the start of the file
+                lines_before[file] += tally.lines
 
 
 def _create_manifest(plan: Plan, receipts: list[Receipt]) -> Manifest:

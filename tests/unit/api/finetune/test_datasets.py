@@ -8,6 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from api import client
 from api.cli import sweeps
 from api.finetune import preflight
 from api.finetune.resuming import list_changed_options
@@ -80,6 +81,15 @@ def test_a_folder_uploads_only_its_splits_and_names_the_other_files(sdk):  # noq
     assert has_code(done["warnings"][-1], "dataset_unused", files="zh/train.jsonl")
     done = sdk.finetune("base", "qa/en", validation_data="qa/en", dry_run=True)
     assert not any(has_code(warning, "dataset_unused") for warning in done["warnings"])
+
+
+def test_a_clone_cannot_select_files_that_were_not_uploaded(sdk):  # noqa: F811
+    done = sdk.finetune("base", "qa", dataset_config="en", split="train[:9]")
+    params = done["spec"]["params"]
+    assert sdk.clone(done["id"], {"params": params | {"split": "train[:15]"}})["id"]
+    for change in ({"split": "all"}, {"dataset_config": "zh"}, {"eval_split": "test"}):
+        with pytest.raises(client.MusterError, match=pattern("dataset_not_uploaded", name="qa")):
+            sdk.clone(done["id"], {"params": params | change})
 
 
 def test_a_shard_without_rows_is_passed_over(access, tmp_path):
@@ -175,12 +185,14 @@ def test_a_slice_gives_the_samples_of_a_file_with_those_records(access, tmp_path
         assert read("qa/en", f"train[{start}:{stop}]") == read("part.jsonl", None)
 
 
-def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, access, tmp_path):  # noqa: F811
+def test_a_clone_reads_the_commit_that_its_source_has_pinned(sdk, bench, hub, access, tmp_path, monkeypatch):  # noqa: F811
     def pin(job):
         return HubDataset(ModelSource(access, None, bench.storage, job), "acme/qa").snapshot.commit
 
     first = hub.push("datasets/acme/qa", {"train.jsonl": format_records(0, 9)})
     bench.app.state.backend = replace(bench.app.state.backend, hub=access)
+    monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 0)  # the options are then first checked without the upload
+    assert sdk.finetune("base", "acme/qa", validation_data="qa/en/test.jsonl", dry_run=True)["preview"]["counts"]
     done = sdk.finetune("base", "acme/qa")
     assert (done["spec"]["params"]["data"], done["preview"]["counts"]["records"]) == (["acme/qa"], 9)
     assert pin(done["id"]) == first

@@ -1,6 +1,7 @@
 """Tokenization of the splits of folders and hub datasets."""
 
 import io
+import json
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -53,6 +54,12 @@ def test_a_line_that_is_no_record_does_not_shift_a_slice(create_job, encode, tmp
         create_job(files, "refused", split="train[50%:]").run()
     assert create_job(files, split="train[50%:]", skip_bad_records=True).run()["skipped_records"] == 1
     assert read_documents(tmp_path / "out") == encode(TEXTS[2:4])
+
+
+def test_a_skipped_record_has_its_line_in_the_second_slice_of_a_file(create_job, tmp_path):
+    files = {"a.jsonl": format_lines(TEXTS[:4]) + '{"id": 5}\n'}
+    create_job(files, split="train[:2]+train[3:]", skip_bad_records=True).run()
+    assert json.loads((tmp_path / "out/skipped.jsonl").read_text())["line"] == 5
 
 
 @pytest.mark.slow
