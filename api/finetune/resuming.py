@@ -126,7 +126,7 @@ def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> Re
 
 
 def find_omitted_split(source: JobFields, clone: JobFields) -> Reason | None:
-    """Return why a clone cannot read a folder's split: `muster finetune` has uploaded only those of its source."""
+    """Return why a clone or trial cannot read a folder's split: `muster finetune` uploads only those of its job."""
     try:
         uploaded = _list_folder_splits(source)
         wanted = _list_folder_splits(clone) if clone.data == source.data else []
@@ -140,10 +140,12 @@ def find_omitted_split(source: JobFields, clone: JobFields) -> Reason | None:
 
 
 def _list_folder_splits(spec: JobFields) -> list[tuple[str, str | None, str]]:
-    """Return the folder, configuration and split of each selection from a partly uploaded training folder."""
+    """Return the folder, configuration and split of each selection from a partly uploaded folder."""
     params = read_params(spec.params)
     selections = [(name, params.split or "train") for name in params.data]
-    if params.eval_split and not params.validation_data:
+    if params.validation_data:
+        selections.append((params.validation_data, params.eval_split or "validation"))
+    elif params.eval_split:
         selections += [(name, params.eval_split) for name in params.data]
     return [
         (name, params.dataset_config, part[1])

@@ -10,6 +10,7 @@ from fastapi import APIRouter, Depends, Query, Request
 
 from api.finetune.report import explain_option_error
 from api.finetune.request import find_objective
+from api.finetune.resuming import find_omitted_split
 from api.rest.access import Caller, resolve_team
 from api.rest.audit_log import READ_METHODS, annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -158,6 +159,8 @@ def _build_trial(sweep: SweepSpec, base: JobSpec, number: int, values: Json, *, 
         raise InvalidFields(field_error("space", values, explain_option_error(error))) from error
     except ValueError as error:
         raise InvalidFields(field_error("space", values, Reason.from_error(error))) from error
+    if is_finetune and (omitted := find_omitted_split(base, jobs[0])):
+        raise InvalidFields(field_error("space", values, omitted))
     return jobs
 
 

@@ -90,6 +90,11 @@ def test_a_clone_cannot_select_files_that_were_not_uploaded(sdk):  # noqa: F811
     for change in ({"split": "all"}, {"dataset_config": "zh"}, {"eval_split": "test"}):
         with pytest.raises(client.MusterError, match=pattern("dataset_not_uploaded", name="qa")):
             sdk.clone(done["id"], {"params": params | change})
+    with pytest.raises(client.MusterError, match=pattern("dataset_not_uploaded", name="qa")):
+        sdk.submit_sweep({"job": done["id"], "space": {"params.split": ["train", "all"]}}, dry_run=True)
+    done = sdk.finetune("base", "qa/zh/train.jsonl", validation_data="qa/en")
+    with pytest.raises(client.MusterError, match=pattern("dataset_not_uploaded", name="validation_data/en")):
+        sdk.clone(done["id"], {"params": done["spec"]["params"] | {"eval_split": "all"}})
 
 
 def test_a_shard_without_rows_is_passed_over(access, tmp_path):
