@@ -1,5 +1,6 @@
 """`run_mindformer.py` continues from MindFormers' own checkpoints, shown with a stand-in for MindFormers."""
 
+import fcntl
 import json
 import shutil
 
@@ -69,9 +70,8 @@ def new_job(servers, tmp_path):
     return create
 
 
-def train(steps, moment=0):
-    """Return the weight after these steps with a global batch size of 4, from the pretrained one."""
-    weight = PRETRAINED["weight"]
+def train(steps, moment=0, weight=PRETRAINED["weight"]):
+    """Return the weight after these steps with a global batch size of 4, by default from the pretrained one."""
     for step in range(steps):
         moment = (3 * moment + sum(range(4 * step, 4 * step + 4))) % 10007
         weight = (5 * weight + moment) % 10007
@@ -136,6 +136,21 @@ def test_neither_another_run_s_checkpoint_nor_a_half_written_one_is_loaded(new_j
     job.run("kill", "save-8")
     assert job.run().report.entered == 5
     assert read_weight(job) == train(8, PRETRAINED["moment"])
+
+
+def test_a_shared_output_folder_that_was_empty_serves_one_job_and_survives_a_half_written_save(new_job, tmp_path):
+    folder = tmp_path / "shared/checkpoint"
+    folder.mkdir(parents=True)
+    own_resume = {"output_dir": str(folder.parent), "load_checkpoint": str(folder), "resume_training": True}
+    job = new_job(ONE_RANK | own_resume | {"use_legacy_format": False})
+    with folder.with_name(".checkpoint.muster-lock").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        print("other", end="", file=lock, flush=True)
+        assert fail(job).summary == Reason.of("mindformers_folder_in_use", path=folder, job="other")
+    job.run("kill", "save-3")
+    job.run()
+    assert read_weight(job) == train(10, weight=0)
+    assert list(folder.parent.iterdir()) == [folder]
 
 
 def test_a_resume_with_another_global_batch_is_refused(new_job):

@@ -6,6 +6,8 @@ MindFormers declares a checkpoint complete, and hard-links its files into a fold
 """
 
 import contextlib
+import errno
+import fcntl
 import json
 import os
 import shutil
@@ -62,6 +64,31 @@ class Linker:
     previous_step: int = 0
     """The step of the checkpoint before, which every rank has completed by now."""
     _iteration: Path | None = None
+    _lock: Path | None = None
+
+    def lock_save_path(self) -> str:
+        """Lock the checkpoint folder until this process exits. Return the other job that has locked it, or "".
+
+        Two jobs would write files of the same names. The lock is beside the folder, because MindFormers tries to resume
+        from one that is not empty. Without write access or file locks, nothing is detected.
+        """
+        job = self.folder.name
+        save_path = self.folder.parents[1].resolve()
+        if save_path.is_relative_to(self.files.workdir.resolve()):  # no other job uses the working directory
+            return ""
+        path = save_path.parent / f".{save_path.name}.muster-lock"
+        with self.files.suspended(), contextlib.suppress(OSError):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+            try:
+                fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, data workers do not inherit it
+            except OSError as error:
+                owner = path.read_text() if error.errno in (errno.EACCES, errno.EAGAIN) else ""
+                os.close(descriptor)
+                return "" if owner == job else owner  # the job's previous run may still be exiting
+            os.ftruncate(descriptor, os.write(descriptor, job.encode()))
+            self._lock = path
+        return ""
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
@@ -111,7 +138,10 @@ class Linker:
                     shutil.rmtree(saved.path, ignore_errors=True)
 
     def delete_all(self) -> None:
-        """Delete the job's folder, and its parent unless another job uses that."""
+        """Delete the job's folder and lock, and the folder's parent unless another job uses that."""
         shutil.rmtree(self.folder, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            if self._lock is not None:
+                self._lock.unlink()
         with contextlib.suppress(OSError):
             self.folder.parent.rmdir()

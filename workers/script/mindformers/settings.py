@@ -49,7 +49,26 @@ def resize(config: Any, ranks: int) -> Settings | None:
     settings: Settings = {"parallel_config.data_parallel": replicas, "runner_config.batch_size": samples // new_count}
     if isinstance(strategy := config.parallel.dataset_strategy, list):
         settings["parallel.dataset_strategy"] = [[replicas, *rest] for _, *rest in strategy]
-    return settings | {count_key: new_count}
+    # TopkBiasBalanceCallback derives the experts' target load from its own copy of the count.
+    name = count_key.partition(".")[2]
+    copies = [f"callbacks.{index}.{name}" for index, each in enumerate(config.callbacks) if each.get(name) == count]
+    return settings | dict.fromkeys([count_key, *copies], new_count)
+
+
+def apply(config: Any, settings: Settings) -> Settings:
+    """Change the configuration, and return the settings that had another value."""
+    changes = {}
+    for key, value in settings.items():
+        if key.startswith("callbacks."):  # MindFormers' dotted keys cannot index a list
+            _, index, name = key.split(".")
+            previous = config.callbacks[int(index)][name]
+            config.callbacks[int(index)][name] = value
+        else:
+            previous = config.get_value(key)
+            config.set_value(key, value)
+        if previous != value:
+            changes[key] = value
+    return changes
 
 
 def _count_muon_shards(config: Any) -> int:

@@ -42,6 +42,8 @@ class Run(msgspec.Struct, frozen=True):
     """The data position minus the step."""
     rank_limit: str
     """The setting because of which a checkpoint loads only on the number of ranks that saved it."""
+    has_resume_training: bool = False
+    """MindFormers turns `resume_training` off if `load_checkpoint` is an empty folder."""
 
 
 class MindFormers:
@@ -99,10 +101,9 @@ class MindFormers:
         self._is_resized = bool(changes)
         if self._first and (saved := self._saved):
             changes |= settings.resume(config, saved, self._attempt.rank, saved.step + self._first.data_offset)
-        changes = {key: value for key, value in changes.items() if value != config.get_value(key)}
-        for key, value in changes.items():
-            config.set_value(key, value)
-        self._note_changes(changes)
+        elif self._first and config.resume_training and not self._first.has_resume_training:
+            changes |= {"resume_training": False, "load_checkpoint": ""}  # the folder may have a half-written save now
+        self._note_changes(settings.apply(config, changes))
 
     def _begin_graph_training(
         self, config: Any, arguments: Mapping[str, Any], cells: tuple[Any, ...]
@@ -120,6 +121,7 @@ class MindFormers:
             config.data_size,
             arguments["train_dataset"].get_init_step() - first_step,
             settings.find_graph_rank_limit(config),
+            bool(config.resume_training),
         )
         linker = self._begin(run, first_step, config.checkpoint.save_interleaved_steps, cells)
         linker.sink_size = arguments["sink_size"]
@@ -219,9 +221,13 @@ class MindFormers:
     def _begin(self, run: Run, step: int, interval: int, cells: tuple[Any, ...]) -> Linker:
         """Check the trainer's position, and follow its steps and checkpoints from now on."""
         attempt = self._attempt
+        first = self._first or run
+        links = self._locate_links(first)
+        self._linker = Linker(links, self._files, attempt.rank, self._ranks, attempt.plan.generation, run.steps_total)
+        if attempt.rank == 0 and (owner := self._linker.lock_save_path()):
+            raise StorageError(Reason.of("mindformers_folder_in_use", path=run.save_path, job=owner))
         if not are_equal(step, self._gather):
             raise StorageError(Reason.of("mindformers_folder_not_shared", path=run.save_path))
-        first = self._first or run
         expected_step = self._saved.step if self._saved else step
         for name, found, expected in (
             ("global_batch_size", run.global_batch, first.global_batch),
@@ -235,8 +241,6 @@ class MindFormers:
         if self._first is None and attempt.rank == 0:
             attempt.retry(lambda: attempt.storage.replace(self._key, [msgspec.json.encode(run)]))
         self._first = first
-        links = self._locate_links(first)
-        self._linker = Linker(links, self._files, attempt.rank, self._ranks, attempt.plan.generation, run.steps_total)
         sys.addaudithook(self._linker.observe_event)
         attempt.delete_resume_files = self._linker.delete_all
         self._training.delegate(cells, step, run.steps_total)

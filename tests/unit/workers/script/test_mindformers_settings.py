@@ -12,7 +12,7 @@ from workers.common.errors import ProgramError
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.wire.hub_access import HubAccess
 from workers.script.mindformers.checkpoints import Linker, find_newest, list_saved
-from workers.script.mindformers.settings import find_graph_obstacle, find_graph_rank_limit, resize
+from workers.script.mindformers.settings import apply, find_graph_obstacle, find_graph_rank_limit, resize
 from workers.snapshot.files import FileTracker
 from workers.weights.pretrained.hub import ModelSource
 
@@ -29,6 +29,7 @@ def build_config(batch=1, accumulation=1, tensor=1, stages=1, experts=1, **field
     runner = Config(batch_size=batch, gradient_accumulation_steps=accumulation)
     parallel = Config(parallel_mode=1, dataset_strategy=[[4, 1], [4, 1, 1, 1]], enable_parallel_optimizer=True)
     parallel.parallel_optimizer_config = Config(optimizer_weight_shard_size=2)
+    fields.setdefault("callbacks", [])
     return Config(use_parallel=True, parallel_config=layout, runner_config=runner, parallel=parallel, **fields)
 
 
@@ -50,6 +51,16 @@ def test_another_rank_count_keeps_the_global_batch(config, ranks, expected):
         "parallel_config.micro_batch_num" if is_pipelined else "runner_config.gradient_accumulation_steps": count,
         "parallel.dataset_strategy": [[replicas, 1], [replicas, 1, 1, 1]],
     }
+
+
+@pytest.mark.parametrize(("stages", "name"), [(1, "gradient_accumulation_steps"), (2, "micro_batch_num")])
+def test_the_expert_bias_callback_follows_the_number_of_micro_batches(stages, name):
+    callbacks = [{"type": "MFLossMonitor"}, {"type": "TopkBiasBalanceCallback", name: 4}]
+    config = build_config(accumulation=4, stages=stages, callbacks=callbacks)
+    changes = apply(config, resize(config, 8 * stages))
+    assert config.callbacks == [{"type": "MFLossMonitor"}, {"type": "TopkBiasBalanceCallback", name: 2}]
+    assert changes[f"callbacks.1.{name}"] == 2
+    assert "runner_config.batch_size" not in changes
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,9 @@ class CheckpointMonitor(ms.Callback):
 def train(config):
     runner = config.runner_config
     assert config.parallel_config.data_parallel == config.parallel.dataset_strategy[0][0] == RANKS
+    if config.resume_training is True and Path(config.load_checkpoint).is_dir():
+        config.resume_training = any(Path(config.load_checkpoint).iterdir())
+        config.load_checkpoint = config.load_checkpoint if config.resume_training else ""
     if config.checkpoint:
         config.use_legacy_format = False
     converted = {"load_path": config.load_checkpoint, "no_load_optim": not config.resume_training}
@@ -76,7 +79,7 @@ def train(config):
     elif config.resume_training and config.use_legacy_format:
         path = path / "hyper_param.safetensors"
     state = State()
-    runner.initial_step = state.load(path, not config.checkpoint.no_load_optim)
+    runner.initial_step = state.load(path, not config.checkpoint.no_load_optim) if config.checkpoint.load_path else 0
     runner.global_batch_size = runner.batch_size * runner.gradient_accumulation_steps * RANKS
     config.data_size = 10
     position = 0 if config.ignore_data_skip else config.data_skip_steps or runner.initial_step
