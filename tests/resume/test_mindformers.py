@@ -8,12 +8,15 @@ import pytest
 
 from service.control.state.continuation import ResumeDecision, find_continuation
 from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
+from tests.resume.test_object_store import S3Job
 from tests.support.builders import at
 from tests.support.eventually import eventually
+from tests.support.servers.s3_server import run_moto
 from tests.unit.service.control.test_scripts import script
 from workers.common.messages.reason import Reason
-from workers.common.wire.protocol import Cadence
+from workers.common.wire.protocol import Cadence, Plan
 from workers.common.wire.reports import RankReport
+from workers.data.files.outputs import list_output_files
 
 pytestmark = pytest.mark.mindspore
 
@@ -62,12 +65,22 @@ def new_job(servers, tmp_path):
     def create(config, ranks=1, **fields):
         mode = ("--mode", "1") if "training" in config else ()
         job = Job(servers, tmp_path, "", ranks, script=("run_mindformer.py", "--config", "job.yaml", *mode), **fields)
-        shutil.copytree(STAND_IN, job.workdir, dirs_exist_ok=True)
-        (job.workdir / "job.yaml").write_text(json.dumps(config))
-        (job.workdir / "pretrained.safetensors").write_text(json.dumps(PRETRAINED))
+        write_code(job.workdir, config)
         return job
 
     return create
+
+
+class S3MindFormersJob(S3Job):
+    def locate(self, rank):
+        """All ranks are on one node."""
+        return super().locate(0) | {"code": str(self.workdir)}
+
+
+def write_code(folder, config):
+    shutil.copytree(STAND_IN, folder, dirs_exist_ok=True)
+    (folder / "job.yaml").write_text(json.dumps(config))
+    (folder / "pretrained.safetensors").write_text(json.dumps(PRETRAINED))
 
 
 def train(steps, moment=0, weight=PRETRAINED["weight"]):
@@ -103,8 +116,25 @@ def test_a_fine_tuning_job_pauses_without_loss_and_rescales_with_its_global_batc
     assert read_weight(job) == train(10)
     assert (job.report.entered, job.report.steps_total, job.report.result.steps) == (paused.step, 10, 10)
     assert job.report.result.weights_sha256
-    assert "parallel_config.data_parallel=1, runner_config.batch_size=2" in job.notes[0]
+    assert "parallel_config.data_parallel=1, runner_config.batch_size=2" in job.events[0].name
     assert not list(job.workdir.glob("output/checkpoint/.*"))
+
+
+def test_a_job_grows_on_a_new_node_from_an_object_store_and_names_what_it_cannot_restore(servers, tmp_path):
+    with run_moto() as server:
+        job = S3MindFormersJob(servers, tmp_path, server, "", 1)
+        job.fields["script"] = "run_mindformer.py", "--config", "job.yaml"
+        job.fields["checkpoint"] = Cadence(0, TIMEOUT_SECONDS)  # only a stop uploads the files
+        write_code(job.workdir, GRAPH | {"use_legacy_format": False, "hidden_dropout": 0.1})
+        job.run("pause", "step-4").run("kill", "step-8")
+        assert Reason.of("mindformers_inexact", setting="dropout") in job.notes
+        job.nodes = tmp_path / "elsewhere"
+        job.ranks = 2
+        assert job.run().report.entered == 4
+        assert Reason.of("mindformers_checkpoint_missing", step=7, path="output/checkpoint") in job.notes
+        outputs = {name: b"".join(chunks) for name, _, chunks in list_output_files(job.storage, job.name, "")}
+    assert int(outputs["result.txt"]) == train(10)
+    assert not [name for name in outputs if ".muster" in name]
 
 
 def test_a_legacy_checkpoint_outlives_its_deletion_and_needs_its_ranks(new_job):
@@ -117,6 +147,7 @@ def test_a_legacy_checkpoint_outlives_its_deletion_and_needs_its_ranks(new_job):
     assert "muster scale JOB 2" in failure.summary
     job.ranks = 2
     assert job.run().report.entered == 3
+    assert job.notes == []
     assert read_weight(job) == train(10)
 
 
@@ -153,6 +184,22 @@ def test_a_shared_output_folder_that_was_empty_serves_one_job_and_survives_a_hal
     assert list(folder.parent.iterdir()) == [folder]
 
 
+def test_a_run_keeps_trying_the_folder_lock_that_its_predecessor_holds(new_job, tmp_path):
+    job = new_job(ONE_RANK | {"output_dir": str(tmp_path)})
+    path = tmp_path / ".checkpoint.muster-lock"
+    path.write_text(job.name)
+    with path.open("r+") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        with job.launch("step-2") as ([rank], members):
+            eventually(job.gate.exists, TIMEOUT_SECONDS)
+            print("other", end="", file=lock, flush=True)  # another job has taken the lock first
+            rank.send(Plan(job.name, job.generation + 1, 1, members, "", None, is_closing=True))
+            job.gate.rmdir()
+            eventually(lambda: rank.report.state != "training", TIMEOUT_SECONDS)
+    assert rank.report.state == "failed"
+    assert "job other is saving" in rank.report.failure.summary
+
+
 def test_a_resume_with_another_global_batch_is_refused(new_job):
     job = new_job(ONE_RANK).run("kill", "step-5")
     changed = ONE_RANK | {"runner_config": GRAPH["runner_config"]}
@@ -165,6 +212,7 @@ def test_the_pynative_trainer_resumes_in_a_later_epoch(new_job):
     job = new_job(PYNATIVE).run("kill", "save-6")
     job.run("pause", "step-7")
     assert job.run().report.entered == 7
+    assert (undisturbed.notes, job.notes) == ([], [Reason.of("mindformers_inexact", setting="dropout")])
     assert read_weight(job) == read_weight(undisturbed)
     assert (job.report.steps_total, job.report.result.steps) == (9, 9)
 

@@ -63,6 +63,8 @@ class Linker:
     linked_step: int = 0
     previous_step: int = 0
     """The step of the checkpoint before, which every rank has completed by now."""
+    awaits_lock: bool = False
+    """Whether the job's previous run, which may still be exiting, has locked the checkpoint folder."""
     _iteration: Path | None = None
     _lock: Path | None = None
 
@@ -73,6 +75,7 @@ class Linker:
         from one that is not empty. Without write access or file locks, nothing is detected.
         """
         job = self.folder.name
+        self.awaits_lock = False
         save_path = self.folder.parents[1].resolve()
         if save_path.is_relative_to(self.files.workdir.resolve()):  # no other job uses the working directory
             return ""
@@ -85,7 +88,8 @@ class Linker:
             except OSError as error:
                 owner = path.read_text() if error.errno in (errno.EACCES, errno.EAGAIN) else ""
                 os.close(descriptor)
-                return "" if owner == job else owner  # the job's previous run may still be exiting
+                self.awaits_lock = owner == job
+                return "" if self.awaits_lock else owner
             os.ftruncate(descriptor, os.write(descriptor, job.encode()))
             self._lock = path
         return ""

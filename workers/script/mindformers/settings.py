@@ -2,6 +2,7 @@
 
 import math
 import os
+from collections.abc import Iterable
 from typing import Any
 
 from workers.script.mindformers.checkpoints import Saved
@@ -139,6 +140,27 @@ def find_graph_rank_limit(config: Any) -> str:
             f"type: {loader}": loader not in STRIDED_LOADERS and not config.parallel.full_batch,
         }
     )
+
+
+def find_unsaved_state(networks: Iterable[Any]) -> list[str]:
+    """Return the features whose state MindFormers' checkpoints lack.
+
+    The configuration cannot tell: a model's own files and defaults also set dropout rates.
+    """
+    cells = [cell for network in networks for _, cell in network.cells_and_names()]
+    features = {
+        "dropout": any(map(_has_dropout, cells)),
+        "scale_sense": any(hasattr(cell, "scale_window") for cell in cells),  # dynamic loss scaling
+    }
+    return [name for name, is_used in features.items() if is_used]
+
+
+def _has_dropout(cell: Any) -> bool:
+    rate = getattr(cell, "p" if "Dropout" in type(cell).__name__ else "attention_dropout", None)
+    if isinstance(rate, int | float):
+        return rate > 0
+    keep_prob = getattr(cell, "keep_prob", None)
+    return isinstance(keep_prob, float) and keep_prob < 1
 
 
 def _select_first(conditions: dict[str, Any]) -> str:

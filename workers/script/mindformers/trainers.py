@@ -5,7 +5,7 @@ starts as that says. Before the first step, the trainer's real position is compa
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
@@ -44,6 +44,8 @@ class Run(msgspec.Struct, frozen=True):
     """The setting because of which a checkpoint loads only on the number of ranks that saved it."""
     has_resume_training: bool = False
     """MindFormers turns `resume_training` off if `load_checkpoint` is an empty folder."""
+    saved_step: int = 0
+    """The step of the checkpoint that the job has last announced."""
 
 
 class MindFormers:
@@ -72,6 +74,10 @@ class MindFormers:
             self._saved = find_newest(self._locate_links(self._first), is_legacy=self._first.is_legacy)
         elif attempt.start.number or read_reached_step(attempt):
             return
+        if (first := self._first) and first.saved_step > (self._saved.step if self._saved else 0):
+            self._announce(
+                "note", Reason.of("mindformers_checkpoint_missing", step=first.saved_step, path=first.save_path)
+            )
         if self._first and self._saved and self._first.rank_limit and self._saved.ranks != self._ranks:
             self._refuse(self._describe_limit(self._first, self._saved.ranks))
         after_import("mindformers.core.context", self._hook_graph_trainer)
@@ -124,6 +130,7 @@ class MindFormers:
             bool(config.resume_training),
         )
         linker = self._begin(run, first_step, config.checkpoint.save_interleaved_steps, cells)
+        self._note_unsaved_state(cells)
         linker.sink_size = arguments["sink_size"]
         linker.is_parallel = bool(config.use_parallel)
         saver = _find_callback(arguments["callbacks"], "CheckpointMonitor")
@@ -197,6 +204,7 @@ class MindFormers:
             path = config.checkpoint.save_path
             run = Run(path, False, self._ranks, batch, state.max_steps, state.epoch_step, offset, limit)
             self._begin(run, step, config.checkpoint.save_interleaved_steps, ())
+            self._note_unsaved_state(trainer.model)
             # The trainer creates an iterator for each epoch, and each would skip all steps of the checkpoint.
             data.set_init_step(data.get_init_step() % data.get_dataset_size())
 
@@ -224,8 +232,8 @@ class MindFormers:
         first = self._first or run
         links = self._locate_links(first)
         self._linker = Linker(links, self._files, attempt.rank, self._ranks, attempt.plan.generation, run.steps_total)
-        if attempt.rank == 0 and (owner := self._linker.lock_save_path()):
-            raise StorageError(Reason.of("mindformers_folder_in_use", path=run.save_path, job=owner))
+        if attempt.rank == 0:
+            _lock_save_path(self._linker, run)
         if not are_equal(step, self._gather):
             raise StorageError(Reason.of("mindformers_folder_not_shared", path=run.save_path))
         expected_step = self._saved.step if self._saved else step
@@ -239,13 +247,16 @@ class MindFormers:
             if found != expected:
                 self._refuse(Reason.of("mindformers_mismatch", name=name, found=found, expected=expected))
         if self._first is None and attempt.rank == 0:
-            attempt.retry(lambda: attempt.storage.replace(self._key, [msgspec.json.encode(run)]))
+            self._store(run)
         self._first = first
         sys.addaudithook(self._linker.observe_event)
         attempt.delete_resume_files = self._linker.delete_all
         self._training.delegate(cells, step, run.steps_total)
         self._announce_checkpoint(Code.MINDFORMERS_TRAINS, step=step, batch=run.global_batch, interval=interval)
         return self._linker
+
+    def _store(self, run: Run) -> None:
+        self._attempt.retry(lambda: self._attempt.storage.replace(self._key, [msgspec.json.encode(run)]))
 
     def _end_step(self, step: int, epoch: int, loss: Any, save: Callable[[], None]) -> None:
         def save_on_all_ranks() -> None:
@@ -262,12 +273,15 @@ class MindFormers:
         linker = self._linker
         assert linker is not None
         assert self._first is not None
+        if linker.awaits_lock:
+            _lock_save_path(linker, self._first)
         if self._attempt.rank or linker.linked_step <= (self._saved.step if self._saved else 0):
             return
         newest = find_newest(linker.folder, is_legacy=self._first.is_legacy)
         if newest is not None and newest != self._saved:
             self._saved = newest
             linker.delete_before(newest.step)
+            self._store(msgspec.structs.replace(self._first, saved_step=newest.step))
             self._announce_checkpoint(Code.MINDFORMERS_SAVED, step=newest.step)
         elif linker.previous_step > (newest.step if newest else 0) and not self._has_noted_local_folder:
             self._has_noted_local_folder = True
@@ -289,7 +303,12 @@ class MindFormers:
     def _note_changes(self, changes: settings.Settings) -> None:
         if changes:
             text = ", ".join(f"{key}={value}" for key, value in changes.items())
-            self._announce("note", Reason.of("mindformers_changes", changes=text.replace(f"{Path.cwd()}/", "")))
+            kind = "resume" if self._first else "note"  # the service keeps only a job's first note of each code
+            self._announce(kind, Reason.of("mindformers_changes", changes=text.replace(f"{Path.cwd()}/", "")))
+
+    def _note_unsaved_state(self, networks: Iterable[Any]) -> None:
+        if self._saved is not None and (features := settings.find_unsaved_state(networks)):
+            self._announce("note", Reason.of("mindformers_inexact", setting=", ".join(features)))
 
     def _announce(self, kind: str, reason: Reason) -> None:
         if self._attempt.rank == 0:
@@ -304,6 +323,11 @@ class MindFormers:
         if ranks != self._ranks:
             raise StorageError(Reason.of("mindformers_rescale_refused", now=self._ranks, why=why, again=ranks))
         raise ProgramError(why)
+
+
+def _lock_save_path(linker: Linker, run: Run) -> None:
+    if owner := linker.lock_save_path():
+        raise StorageError(Reason.of("mindformers_folder_in_use", path=run.save_path, job=owner))
 
 
 def _find_callback(callbacks: list[Any], name: str) -> Any:

@@ -4,6 +4,7 @@ import json
 import re
 import runpy
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,13 @@ from workers.common.errors import ProgramError
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.wire.hub_access import HubAccess
 from workers.script.mindformers.checkpoints import Linker, find_newest, list_saved
-from workers.script.mindformers.settings import apply, find_graph_obstacle, find_graph_rank_limit, resize
+from workers.script.mindformers.settings import (
+    apply,
+    find_graph_obstacle,
+    find_graph_rank_limit,
+    find_unsaved_state,
+    resize,
+)
 from workers.snapshot.files import FileTracker
 from workers.weights.pretrained.hub import ModelSource
 
@@ -127,3 +134,20 @@ def test_a_node_that_sees_only_its_part_of_each_checkpoint_keeps_two_of_them(tmp
         linker.observe_event("os.rename", (folder / "new", folder / "meta.json", -1, -1))
     assert [each.step for each in list_saved(linker.folder)] == [4, 6]
     assert find_newest(linker.folder, is_legacy=True) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "attributes", "features"),
+    [
+        ("Dropout", {"p": 0.1}, ["dropout"]),
+        ("Dropout", {"p": 0.0, "keep_prob": 0.5}, []),  # MindSpore's keeps the unused default
+        ("Dropout", {"keep_prob": 0.9}, ["dropout"]),
+        ("FlashAttention", {"attention_dropout": 0.1}, ["dropout"]),
+        ("SelfAttention", {"keep_prob": 1.0}, []),
+        ("LpNorm", {"p": 2}, []),
+        ("DynamicLossScaleUpdateCell", {"scale_window": 1000}, ["scale_sense"]),
+    ],
+)
+def test_state_that_checkpoints_lack_is_found_in_the_cells(name, attributes, features):
+    cell = type(name, (), attributes)()
+    assert find_unsaved_state([SimpleNamespace(cells_and_names=lambda: [("", cell)])]) == features

@@ -3,13 +3,15 @@
 from pathlib import Path
 
 import mindspore as ms
+
 from mindformers.common import RANK, RANKS, State, barrier, point, replace_json, save_iteration, save_legacy
 from mindformers.config import Config
 
 
 class MFTrainOneStepCell(ms.nn.Cell):
-    def __init__(self, state, position, batch):
+    def __init__(self, state, position, batch, dropout):
         super().__init__()
+        self.dropout = ms.nn.Dropout(p=dropout)
         self.weight = ms.Parameter(ms.Tensor([0], ms.int32), name="weight")
         self.state = state
         self.samples = iter(range(position * batch, 10**6))
@@ -85,7 +87,7 @@ def train(config):
     position = 0 if config.ignore_data_skip else config.data_skip_steps or runner.initial_step
     data = ms.dataset.NumpySlicesDataset([0], ["unused"])
     data.set_init_step(position)
-    model = ms.Model(MFTrainOneStepCell(state, position, runner.global_batch_size))
+    model = ms.Model(MFTrainOneStepCell(state, position, runner.global_batch_size, config.hidden_dropout or 0.0))
     callbacks = [MFLossMonitor(), CheckpointMonitor(config, state)]
     model.train(config.data_size, data, callbacks=callbacks, sink_size=1, initial_epoch=runner.initial_step)
     state.write_result()

@@ -1,14 +1,16 @@
 from types import SimpleNamespace
 
+from mindspore import dataset, nn, set_seed
+
 from mindformers.common import RANKS, State, point
 from mindformers.pynative.callback import CheckpointCallback
-from mindspore import dataset, set_seed
 
 
 class Trainer:
     def __init__(self, config):
         set_seed(1)
         self.config = config
+        self.model = [nn.Dropout(p=0.1)]
         config.parallelism.data_parallel = RANKS
         if RANKS * config.training.local_batch_size > config.training.global_batch_size:
             raise ValueError("The batch is too small.")
