@@ -109,6 +109,6 @@ def _rename(module: ModuleType, name: str) -> None:
         if isinstance(item, type | FunctionType) and item.__module__ == name:
             item.__module__ = new
             for part in vars(item).values():
-                if isinstance(part, FunctionType):
+                if isinstance(part, FunctionType) and part.__module__ == name:  # not one taken from another module
                     with contextlib.suppress(AttributeError):
                         part.__module__ = new
