@@ -22,7 +22,9 @@ import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 
 from workers.compute.device.arrays import read_tensor
+from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import write
+from workers.compute.elastic.gradient_hooks import set_batch_size
 from workers.compute.internals.cells import get_children
 from workers.compute.rng.dropout import KEY_PREFIX
 
@@ -103,6 +105,12 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
         self.full_size = full_size
         if network.get_inputs():
             self.set_inputs(*network.get_inputs())
+
+    def __call__(self, *batch: Tensor) -> Any:
+        """Graphs use only `construct`."""
+        if not is_graph_mode():
+            set_batch_size(batch[0].shape[0])
+        return super().__call__(*batch)
 
     def construct(self, *batch: Tensor) -> Any:
         """Return the loss. Unless that is the only output, also return the mean of each, for the callbacks."""

@@ -5,9 +5,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import mindspore as ms
-from mindspore import Parameter, Tensor
+from mindspore import Parameter, Tensor, ops
 
 from workers.compute.elastic.observers import is_observing_hook, may_keep_values
+from workers.numerics.policies.loss_scale import find_divisor
 
 Hook = Callable[[Tensor], Tensor | None]
 
@@ -18,6 +19,8 @@ class _Switch:
 
     def __init__(self) -> None:
         self.is_muted = False
+        self.factor = 1.0
+        """By which the rank's backward pass scales the script's gradients."""
 
 
 _SWITCH = _Switch()
@@ -48,7 +51,13 @@ def intercept_hooks() -> None:
         def run_hook(gradient: Tensor) -> Tensor | None:
             if _SWITCH.is_muted:
                 return gradient
-            return hook_fn(gradient)
+            if _SWITCH.factor == 1.0:
+                return hook_fn(gradient)
+            unscaled = gradient / _SWITCH.factor
+            result = hook_fn(unscaled)
+            result = unscaled if result is None else result
+            # Elements that the hook leaves alone, as a mask or a clamp does, keep their bits.
+            return ops.where(result == gradient / _SWITCH.factor, gradient, result * _SWITCH.factor)
 
         vars(run_hook).update(muster_hook=hook_fn, muster_observes=is_observing_hook(hook_fn, ()))
         return register(parameter, run_hook)
@@ -56,10 +65,19 @@ def intercept_hooks() -> None:
     Parameter.register_hook = register_hook
 
 
+def set_batch_size(samples: int) -> None:
+    """Let the hooks of the next backward pass see the gradient of the script's own loss, which a clamp depends on.
+
+    The rank multiplies that loss by the number of samples, and divides it by a power of two.
+    """
+    _SWITCH.factor = samples / find_divisor(samples)
+
+
 @contextmanager
 def muting_hooks(is_muted: bool) -> Iterator[None]:
     """Skip the hooks in the backward passes that run or are compiled within the context, if `is_muted`."""
     _SWITCH.is_muted = is_muted
+    _SWITCH.factor = 1.0
     try:
         yield
     finally:
