@@ -11,6 +11,9 @@ from workers.compute.elastic.observers import is_observing_hook, may_keep_values
 from workers.numerics.policies.loss_scale import find_divisor
 
 Hook = Callable[[Tensor], Tensor | None]
+ROUNDING = 1e-6
+HALF_ROUNDING = 2e-2
+"""Relative differences up to these, in float32 and in 16 bits, come from scaling a gradient and scaling it back."""
 
 
 @ms.jit_class
@@ -48,21 +51,34 @@ def intercept_hooks() -> None:
     register = Parameter.register_hook
 
     def register_hook(parameter: Parameter, hook_fn: Hook) -> Any:
+        observes = is_observing_hook(hook_fn, ())
+        may_repeat = not (observes or may_keep_values(hook_fn))
+
         def run_hook(gradient: Tensor) -> Tensor | None:
             if _SWITCH.is_muted:
                 return gradient
             if _SWITCH.factor == 1.0:
                 return hook_fn(gradient)
-            unscaled = gradient / _SWITCH.factor
-            result = hook_fn(unscaled)
-            result = unscaled if result is None else result
-            # Elements that the hook leaves alone, as a mask or a clamp does, keep their bits.
-            return ops.where(result == gradient / _SWITCH.factor, gradient, result * _SWITCH.factor)
+            return _run_unscaled(hook_fn, gradient, may_repeat=may_repeat)
 
-        vars(run_hook).update(muster_hook=hook_fn, muster_observes=is_observing_hook(hook_fn, ()))
+        vars(run_hook).update(muster_hook=hook_fn, muster_observes=observes)
         return register(parameter, run_hook)
 
     Parameter.register_hook = register_hook
+
+
+def _run_unscaled(hook: Hook, gradient: Tensor, *, may_repeat: bool) -> Tensor:
+    """Run a hook on the script's own gradient. A linear hook keeps the bits that it gives for the scaled one."""
+    factor = _SWITCH.factor
+    result = _apply(hook, gradient / factor) * factor
+    direct = _apply(hook, gradient * 1) if may_repeat else gradient  # a hook may write to its argument
+    rounding = ROUNDING if gradient.dtype == ms.float32 else HALF_ROUNDING
+    return ops.where((result - direct).abs() <= direct.abs() * rounding, direct, result)
+
+
+def _apply(hook: Hook, gradient: Tensor) -> Tensor:
+    result = hook(gradient)
+    return gradient if result is None else result
 
 
 def set_batch_size(samples: int) -> None:
