@@ -286,10 +286,14 @@ def test_the_cell_and_the_callbacks_get_the_real_loss_also_if_it_is_nan(tmp_path
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "workers"),
-    [("--cell Hooked", 1), ("--cell Hooked --mode pynative", 2), ("--cell Guarding", 2)],
+    [("--cell Hooked --batch-size 6", 1), ("--cell Hooked --mode pynative --batch-size 6", 2), ("--cell Guarding", 2)],
 )
 def test_hooks_run_once_and_a_threshold_that_no_worker_reaches_is_followed(tmp_path, options, workers):
     compare_with_plain(tmp_path, options, workers)
+
+
+def test_a_backward_pass_that_clips_gets_the_scripts_own_gradients_at_any_batch_size(tmp_path):
+    compare_with_plain(tmp_path, "--network clipping --batch-size 6")
 
 
 @pytest.mark.sample(2)

@@ -27,6 +27,25 @@ class Convolving(nn.Cell):
         return self.convolution(x.reshape(-1, 2, 2, 2)).reshape(-1, 8)
 
 
+class Inserting(nn.Cell):
+    """Changes the gradient that passes through it."""
+
+    def __init__(self, change):
+        super().__init__()
+        self.insert = ops.InsertGradientOf(change)
+
+    def construct(self, x):
+        return self.insert(x)
+
+
+def clip(gradient):
+    return ops.clamp(gradient, -0.01, 0.01)
+
+
+def halve(gradient):
+    return gradient * 0.5
+
+
 class Centering(nn.Cell):
     """Keeps a running mean that is no batch normalization."""
 
@@ -409,6 +428,8 @@ NETWORKS = {
     "sequential": lambda: nn.SequentialCell(nn.Dense(6, 8), nn.ReLU(), nn.Dense(8, 3)),
     "batch_norm": lambda: Net(nn.BatchNorm1d(8)),
     "convolving": lambda: Net(Convolving()),
+    "clipping": lambda: Net(Inserting(clip)),
+    "halving": lambda: Net(Inserting(halve)),
     "dropout": lambda: Net(nn.Dropout(p=0.25)),
     "centering": lambda: Net(Centering()),
     "communicating": lambda: Net(Communicating()),

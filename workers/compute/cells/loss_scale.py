@@ -35,13 +35,18 @@ class LossScale(nn.Cell):  # type: ignore[misc]
         return loss * self.state[0]
 
 
-def make_scaling(scale: float, scaler: LossScale | None, *, scales_mean: bool) -> Scaling:
-    """Return the function that applies the optimizer's `scale` and Muster's `scaler`, to the mean or the sum."""
+def make_scaling(scale: float, scaler: LossScale | None, *, scales_mean: bool, rounds: bool) -> Scaling:
+    """Return the function that applies the optimizer's `scale` and Muster's `scaler`, to the mean or the sum.
+
+    With `rounds`, the mean's divisor is a power of two.
+    """
     divisors = Tensor(DIVISORS)
     largest = Tensor(DIVISORS[-1])
 
     def apply_scales(total: Tensor, weight: Tensor) -> Tensor:
-        if scales_mean:  # the same divisor as `find_divisor`
+        if scales_mean and not rounds:
+            total = total / ops.stop_gradient(ops.Cast()(weight, ms.float32).reshape(()))
+        elif scales_mean:  # the same divisor as `find_divisor`
             fits = ops.Cast()(weight, ms.float32).reshape(()) <= divisors
             total = total / ops.stop_gradient(ops.reduce_min(ops.where(fits, divisors, largest)))
         if scaler is not None:

@@ -37,8 +37,9 @@ from workers.compute.elastic.comparison import (
     read_values,
     restoring,
     run_uncompiled,
+    write_values,
 )
-from workers.compute.elastic.gradient_hooks import GradientHooks
+from workers.compute.elastic.gradient_hooks import GradientHooks, has_own_backward, limits_gradients
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
@@ -146,7 +147,9 @@ class CellSplitter:
         outputs, buffers = self._run_network(first)
         others = [] if is_stock else [*batches]
         with silencing():
+            is_limited = has_own_backward(self.network) and self._limits_gradients(first)
             split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
+        split.program.network.limits_gradients = is_limited
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -213,6 +216,26 @@ class CellSplitter:
         if changed and self._workers > 1:
             raise ProgramError(Reason.of("elastic_worker_state", where=self._where, names=abridge(changed)))
         return rebuild_outputs(outputs, zeros), dict.fromkeys(changed, "sum")
+
+    def _limits_gradients(self, batch: Batch) -> bool:
+        """Return whether the backward pass clips or normalizes, even if only later gradients reach its threshold."""
+        cells = [cell for _, cell in self.network.cells_and_names()]
+
+        def measure(factor: float) -> tuple[bytes, Array]:
+            loss = ScriptLoss(self.network, lambda: factor)
+            differentiate = ms.value_and_grad(lambda: flatten_outputs(loss.construct(*batch))[0], None, self._weights)
+            with restoring(list(self.network.get_parameters())), _without_dropout(cells):
+                write_values(self._weights, [*map(_displace, read_values(self._weights))])
+                discard_tape()
+                value, gradients = run_uncompiled(differentiate)
+                norms = [np.linalg.norm(cast(each, ms.float32).asnumpy().astype(np.float64)) for each in gradients]
+                return value.asnumpy().tobytes(), np.array(norms)
+
+        try:
+            return limits_gradients(measure)
+        except Exception as error:  # noqa: BLE001 - a hook may reject large gradients, which is no reason to refuse the script
+            raise_if_fault(error)
+            return True
 
     def _split_stock(self, outputs: Any) -> Split:
         """The rank scales the loss by the optimizer's `loss_scale`, whereas the cell scales it by `sens`."""
@@ -335,6 +358,12 @@ class CellSplitter:
         if not names or isinstance(run_uncompiled(comparison.compare), Reason):
             return None
         return Reason.of("elastic_cell_other_gradients", names=abridge(names))
+
+
+def _displace(values: Array) -> Array:
+    """Return nearby weights. A layer that is initialized with zeros would hide the gradients before it."""
+    offsets = np.cos(np.arange(values.size, dtype=np.float32)).reshape(values.shape) * np.float32(0.01)
+    return np.asarray(values + offsets, values.dtype)
 
 
 def _have_equal_shapes(one: Batch, other: Batch) -> bool:

@@ -82,8 +82,12 @@ class Model:
         is_scaled = self.scaler is not None or self.scale != 1.0 or is_script_loss(self.program)
         self.scales_mean = requested_scale != 0.0 and (is_scaled or precision.compute == "fp16")
         """Whether the loss scale is fixed. It then applies to a micro-batch's mean loss during the backward pass."""
-        needs_scaling = is_scaled or self.scales_mean
-        self.scaling = make_scaling(self.scale, self.scaler, scales_mean=self.scales_mean) if needs_scaling else None
+        self._rounds_divisor = not (is_script_loss(self.program) and self.program.network.limits_gradients)
+        """A backward pass that clips must get the gradient of the mean itself, although that division rounds."""
+        self.scaling = None
+        if is_scaled or self.scales_mean:
+            rounds = self._rounds_divisor
+            self.scaling = make_scaling(self.scale, self.scaler, scales_mean=self.scales_mean, rounds=rounds)
         self._min_scale = MIN_SCALE
         self.settings = dict(update.settings)
         if self.scaler is not None and not self.scaler.follows:
@@ -158,7 +162,9 @@ class Model:
 
     def find_divisor(self, weight: float) -> float:
         """Return what `loss_scale` is divided by during the backward pass of a micro-batch with this loss weight."""
-        return find_divisor(weight) if self.scales_mean else 1.0
+        if not self.scales_mean:
+            return 1.0
+        return find_divisor(weight) if self._rounds_divisor else float(weight)
 
     def set_min_scale(self, loss_weights: Iterable[float]) -> None:
         """Set how far a dynamic scale may fall in the step whose micro-batches have these loss weights."""
