@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from service.control.state.continuation import ResumeDecision, find_continuation
-from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
+from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job
 from tests.resume.test_object_store import S3Job
 from tests.support.builders import at
 from tests.support.eventually import eventually
@@ -52,12 +52,6 @@ PYNATIVE = {
     "parallelism": {},
     "train_dataset": {"dataloader": {"type": "HFDataLoader", "shuffle": True, "size": 12}},
 }
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with fork_servers(tmp_path_factory.mktemp("forks")) as found:
-        yield found
 
 
 @pytest.fixture

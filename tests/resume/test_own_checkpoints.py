@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from service.control.state.continuation import ResumeDecision, Source, find_continuation
-from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job, fork_servers
+from tests.resume.harness import ROOT, SHAPES, TIMEOUT_SECONDS, Job
 from tests.resume.test_object_store import S3Job
 from tests.resume.test_own_loops import LoopJob
 from tests.support.builders import at
@@ -23,12 +23,6 @@ pytestmark = pytest.mark.mindspore
 SCRIPT = ROOT / "tests/programs/scripts/saving/train.py"
 SUFFIXES = (".ckpt", ".safetensors", ".npz", ".kept")
 OTHER_WAYS = ["per_minutes", "best", "cleared", "cleared_by_a_command", "own_loop", "silent_loop", "with_baseline"]
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with fork_servers(tmp_path_factory.mktemp("forks")) as found:
-        yield found
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import shutil
 import psutil
 import pytest
 
-from tests.resume.harness import TIMEOUT_SECONDS, fork_servers
+from tests.resume.harness import TIMEOUT_SECONDS
 from tests.resume.test_object_store import S3Job
 from tests.resume.test_own_loops import LOOPS, LoopJob
 from tests.support.eventually import eventually
@@ -16,12 +16,6 @@ from workers.common.wire.protocol import Cadence
 pytestmark = pytest.mark.mindspore
 
 KINDS = "resume", "rerun"
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with fork_servers(tmp_path_factory.mktemp("servers")) as found:
-        yield found
 
 
 def run_with_spare(servers, folder, shape):

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job, fork_servers
+from tests.resume.harness import ROOT, TIMEOUT_SECONDS, Job
 from tests.support.eventually import eventually
 from workers.common.storage.checkpoints.verifying import find
 from workers.common.wire.protocol import Plan
@@ -28,12 +28,6 @@ class LoopJob(Job):
 
     def texts(self):
         return " ".join(record.name for record in self.events)
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with fork_servers(tmp_path_factory.mktemp("servers")) as found:
-        yield found
 
 
 @pytest.fixture(scope="module")
