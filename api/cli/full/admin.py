@@ -117,7 +117,7 @@ def _note_other_service(settings: Settings) -> None:
 
 @command
 def down() -> None:
-    """Stop Muster. At the next `muster up`, jobs resume from checkpoints, and scripts restart."""
+    """Stop Muster. At the next `muster up`, jobs resume from checkpoints. A script without one is rerun."""
     folder = home()
     refuse_second_host(folder, "stop it there")
     pid = lifetime.pid_of(folder)

@@ -84,7 +84,9 @@ class Ranks(Section):
     initial: Annotated[BoundedCount, UNSET_DIFFERS] = 1
     """Number of ranks to start with, if capacity allows."""
     min: Annotated[BoundedCount, UNSET_DIFFERS] = 1
-    """Minimum number of ranks. The scheduler may shrink the job to this size when other jobs need the capacity."""
+    """Minimum number of ranks. The scheduler may shrink the job to this size when other jobs need the capacity.
+    A plain script's default is ranks.initial.
+    """
     max: BoundedCount | None = None
     """Maximum number of ranks. Default: ranks.initial."""
 
