@@ -10,14 +10,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import structlog
-
 from service.cluster.ray_import import import_ray
 from service.errors import Unsupported
 from service.install.database_check import check_server
+from service.optional_imports import hide_module
 from service.settings import Settings, find_temporary_folder, load_settings
 from workers.common.collector import freeze_imports
 from workers.common.storage.disks import replace_output_streams
+
+with hide_module("rich"):  # only for colored logs, at 4 MB per process
+    import structlog
 
 DATABASE_CLIENTS = ("controller", "api", "tracker", "autoscaler")
 
@@ -39,6 +41,7 @@ def log_to_stderr(part: str) -> None:
     structlog.contextvars.bind_contextvars(part=part)
 
 
+@hide_module("httpx._main")  # httpx's command line, which imports rich and click
 def import_component(part: str, supervised: tuple[Any, ...], *, saves_jobs: bool = False) -> Callable[[Settings], int]:
     """Import only the selected component: the API never loads Ray, and the supervisor loads neither Ray nor SQL."""
     match part:

@@ -23,8 +23,17 @@ with defer_unused_libraries():
     from ray._private.utils import get_num_cpus
     from ray._raylet import persist_port  # type: ignore[attr-defined]
 
-UNUSED = "ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli"
-"""Optional `ray` subcommands, whose imports dominate the startup time of `ray start`."""
+UNUSED = (
+    "ray.serve.scripts",
+    "ray.dashboard.modules.job.cli",
+    "ray.util.state.state_cli",
+    "ray.dashboard.optional_deps",
+    "grpc",
+)
+"""Optional `ray` subcommands, and the dependencies of the dashboard and of Ray Client, which a minimal Ray lacks.
+
+Their imports dominate the startup time of `ray start`, and would stay in its memory.
+"""
 AGENT_OPTIONS = "--dashboard_agent_command", "--runtime_env_agent_command"
 AGENT_PORTS = "metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port", "runtime_env_agent_port"
 UNUSED_PORT = -1
