@@ -23,13 +23,10 @@ from benchmarks.scoreboard.record import Record, load_record, save_record
 from benchmarks.scoreboard.rows import ROWS
 from benchmarks.scoreboard.runner import run_measurement
 from benchmarks.scoreboard.verdict import judge_row
-from benchmarks.service import handle_interrupts
-from tests.migrations.releases import LATEST, RELEASE_0_4, RELEASE_0_5
+from benchmarks.service import LAST_RELEASE, RELEASES, handle_interrupts
+from tests.migrations.releases import RELEASE_0_4
 
 PACKAGE = "benchmarks.scoreboard"
-RELEASES = {"0.4.0": RELEASE_0_4, "0.5.0": RELEASE_0_5, "0.6.0": LATEST}
-"""Commits by version, oldest first."""
-LAST_RELEASE = list(RELEASES)[-1]
 
 
 def parse_options(arguments: Sequence[str]) -> argparse.Namespace:

@@ -51,7 +51,7 @@ class Training:
     """Of each step."""
     metrics: Mapping[str, Sequence[float]]
     peak_bytes: int
-    """The sum of its training processes' peak RSS, including their startup."""
+    """The sum of its training processes' peak RSS, including their startup. A memory row uses `watch_memory`."""
 
     @property
     def step_seconds(self) -> float:
@@ -152,10 +152,15 @@ def train_recipe(spec: Json, scratch: Path) -> Training:
         finally:
             run.end()
     metrics = group_metrics(run.ranks[0].records)
+    return Training(list_step_seconds(metrics, spec["steps"]), metrics, max(peaks))
+
+
+def list_step_seconds(metrics: Mapping[str, Sequence[float]], steps: int) -> list[float]:
+    """Return the duration of each of a job's steps. Raises RuntimeError if one is missing."""
     seconds = [count / rate for count, rate in zip(metrics["tokens"], metrics["tokens_per_second"], strict=True)]
-    if len(seconds) != spec["steps"]:
-        raise RuntimeError(f"the job reported {len(seconds)} of {spec['steps']} steps")
-    return Training(seconds, metrics, max(peaks))
+    if len(seconds) != steps:
+        raise RuntimeError(f"the job reported {len(seconds)} of {steps} steps")
+    return seconds
 
 
 def compare_steps(row: str, ours: Training, peer: str, theirs: Training, *, has_experts: bool = False) -> Result:

@@ -14,7 +14,7 @@ from typing import Any
 
 from api.client import Client
 from service.settings import ROOT
-from tests.migrations.releases import extract_release
+from tests.migrations.releases import LATEST, RELEASE_0_4, RELEASE_0_5, extract_release
 from workers.common.local_spec import read_spec
 
 MLP = ROOT / "benchmarks" / "programs" / "mlp"
@@ -22,6 +22,9 @@ DIGITS = ROOT / "examples" / "digits"
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that abort a benchmark: Ctrl-C, `timeout` or `kill`, and a closed terminal."""
 THIS_TREE = "this tree"
+RELEASES = {"0.4.0": RELEASE_0_4, "0.5.0": RELEASE_0_5, "0.6.0": LATEST}
+"""Commits by version, oldest first."""
+LAST_RELEASE = list(RELEASES)[-1]
 Json = Any
 
 
@@ -49,6 +52,10 @@ class Service:
         if ended["phase"] != "SUCCEEDED":
             raise RuntimeError(ended["reason"])
         return self.client.rows(job, "generations")[-1]
+
+    def list_values(self, job: str, metric: str) -> list[float]:
+        """Return a metric's finite values."""
+        return [point["value"] for point in self.client.rows(job, "metrics", name=metric) if point["value"] is not None]
 
 
 def environment_of(code: Path) -> dict[str, str]:

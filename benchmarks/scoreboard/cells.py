@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from benchmarks.repeats import estimate_uncertainty
 from benchmarks.report import format_cell, format_runs
 from benchmarks.scoreboard.model import Ratio, Result, Row
 from benchmarks.scoreboard.verdict import Status, judge_row
@@ -32,10 +33,14 @@ def format_cells(row: Row, result: Result) -> Cells:
         return Cells(format_goal(row), verdict.status)
     distance_unit = "points" if row.unit == "%" else row.unit
     distance = f" by {format_cell(abs(found.value - found.goal))} {distance_unit}"
+    references = result.references[found.reference_name]
+    uncertainty = estimate_uncertainty(result.muster, references) if row.tolerance else 0
+    instability = f"; unstable after {len(references)} rounds" if uncertainty > row.tolerance else ""
+    margin = f" ±{100 * uncertainty:.1f} %" if row.tolerance else ""
     return Cells(
         goal=format_goal(row),
-        status=verdict.status + (distance if verdict.status is Status.MISSED else ""),
+        status=verdict.status + (distance if verdict.status is Status.MISSED else "") + instability,
         muster=format_runs(result.muster, row.unit),
-        reference=f"{format_runs(result.references[found.reference_name], row.unit)}, {found.reference_name}",
-        ratio=f"{found.value / found.reference:.2f}×" if found.reference > 0 else "-",
+        reference=f"{format_runs(references, row.unit)}, {found.reference_name}",
+        ratio=f"{found.value / found.reference:.2f}×{margin}" if found.reference > 0 else "-",
     )

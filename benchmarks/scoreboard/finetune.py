@@ -6,13 +6,13 @@ global batch, schedule, LoRA rank and targets, and evaluate before and after tra
 TRL runs on two threads, which is faster than DDP, without padding, and keeps freed memory in its heap. It also trains
 the newline after each answer.
 
-The memory is the sum of both ranks' peak RSS, which counts shared pages twice and omits the service.
+The memory is the peak of all processes together, with shared pages once (see benchmarks/memory.py). For Muster, these
+are the commands, the service with Ray, the fork server and the ranks.
 """
 
 import json
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,8 +20,9 @@ from tempfile import TemporaryDirectory
 
 import yaml
 
+from benchmarks.memory import watch_memory
 from benchmarks.peers.torch_run import PEERS, call_torch, prepare_torch
-from benchmarks.recipe_jobs import CORES, LORA_RANK, MODEL, confine_to_cores, fetch_model, read_peak_bytes
+from benchmarks.recipe_jobs import CORES, LORA_RANK, MODEL, confine_to_cores, fetch_model
 from benchmarks.repeats import alternate
 from benchmarks.report import Json
 from benchmarks.scoreboard.model import Request, Result
@@ -34,7 +35,6 @@ from workers.text.packing import select_training, select_validation
 CHATS = FOLDER / "chats.jsonl"
 SERVICE_CPUS = 4
 ROUNDS = 2
-POLL_SECONDS = 1.0
 MAX_LOSS_DIFFERENCE = 0.15
 """Relative. The frameworks shuffle differently, and start from different random adapters."""
 
@@ -58,29 +58,12 @@ def time_commands(service: Service, scratch: Path) -> float:
     return time.monotonic() - began
 
 
-def watch_ranks(service: Service, commands: Future[float]) -> int:
-    """Wait for the commands, and return the sum of the ranks' peak RSS in bytes."""
-    client = service.client
-    peaks = dict[int, int]()
-    while wait([commands], POLL_SECONDS).not_done:
-        if len(peaks) < CORES:
-            peaks = {rank["pid"]: 0 for job in client.jobs() for rank in client.rows(job["id"], "ranks") if rank["pid"]}
-        peaks = {pid: max(peak, read_peak_bytes(pid)) for pid, peak in peaks.items()}
-    commands.result()
-    if sum(map(bool, peaks.values())) != CORES:
-        raise RuntimeError(f"not all {CORES} ranks were observed: {peaks}")
-    return sum(peaks.values())
-
-
 def run_muster(scratch: Path) -> Run:
     """Run the commands on a new service, which has no warm process."""
-    with TemporaryDirectory(dir=scratch) as folder, ThreadPoolExecutor(1) as pool, running(SERVICE_CPUS) as service:
-        commands = pool.submit(time_commands, service, Path(folder))
-        peak_bytes = watch_ranks(service, commands)
+    with TemporaryDirectory(dir=scratch) as folder, running(SERVICE_CPUS) as service:
+        seconds, peak_bytes = watch_memory(partial(time_commands, service, Path(folder)), service.home)
         [job] = service.client.jobs()
-        points = service.client.rows(job["id"], "metrics", name="eval_loss")
-        losses = [point["value"] for point in points if point["value"] is not None]
-        return Run(commands.result(), peak_bytes, job["step"], losses)
+        return Run(seconds, peak_bytes, job["step"], service.list_values(job["id"], "eval_loss"))
 
 
 def convert_defaults(scratch: Path) -> tuple[Path, Json, Json]:
@@ -111,8 +94,8 @@ def run_trl(scratch: Path) -> Run:
     call = "finetune_chats", fetch_model(), *convert_defaults(scratch)
     prepare_torch()
     began = time.monotonic()
-    [found] = call_torch(PEERS / "trl_trainers.py", call, threads=CORES, heap="kept")
-    return Run(time.monotonic() - began, found["peak_bytes"], len(found["seconds"]), found["metrics"]["eval_loss"])
+    [found], peak_bytes = watch_memory(partial(call_torch, PEERS / "trl_trainers.py", call, threads=CORES, heap="kept"))
+    return Run(time.monotonic() - began, peak_bytes, len(found["seconds"]), found["metrics"]["eval_loss"])
 
 
 def explain_difference(ours: Run, theirs: Run) -> str:

@@ -28,6 +28,8 @@ class Row:
     noise: float = 0.0
     """In the row's unit."""
     is_higher_better: bool = False
+    tolerance: float = 0.0
+    """The relative uncertainty up to which the ratio is stable, for a row that uses `alternate_until_stable`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +39,7 @@ class Request:
     rows: Sequence[str]
     """The names of its selected rows. Results for other rows are dropped."""
     release: str
-    """The name of the compared release, such as "Muster 0.5.0"."""
+    """The name of the compared release, such as "Muster 0.6.0"."""
     commit: str
     """That release's commit."""
     scratch: Path

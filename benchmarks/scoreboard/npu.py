@@ -1,4 +1,4 @@
-"""The host time of a LoRA layer and the estimated MFU of a default job on the CANN emulator, beside release 0.5.0.
+"""The host time of a LoRA layer and the estimated MFU of a default job on the CANN emulator, beside the last release.
 
 `benchmarks.studies.npu` describes the method. The release runs its own emulator and estimator, whichever release the
 other rows compare with. For the host time, both trees share one core, so that a change in the machine's speed affects
@@ -18,12 +18,13 @@ from benchmarks.emulated.counts import measure_defaults, write_chats
 from benchmarks.emulated.host import HostTime, Workload, measure_host
 from benchmarks.emulated.models import QWEN3
 from benchmarks.scoreboard.model import Request, Result
+from benchmarks.service import LAST_RELEASE, RELEASES
 from service.settings import ROOT
 from tests.cann.build import build
 from tests.migrations.releases import extract_release
 
-RELEASE = "Muster 0.5.0"
-COMMIT = "8a857128"
+RELEASE = f"Muster {LAST_RELEASE}"
+COMMIT = RELEASES[LAST_RELEASE]
 SCRIPT = ROOT / "benchmarks" / "programs" / "release_npu" / "measure.py"
 CHATS = 1000
 

@@ -4,7 +4,8 @@ Recovery is the time from SIGKILL after 100,000 steps until the script passes th
 includes the steps since the last checkpoint. A rerun takes equally long wherever it is killed, so the reference is
 killed at once, and timed until the same step. Both jobs must log the same losses.
 
-The step time includes the data pipeline and leaves out the first epoch. Both jobs must end with the same weights.
+The step time is the mean of an epoch after a warm-up, and includes the data pipeline. The jobs alternate until their
+ratio is stable, and must end with the same weights.
 """
 
 import json
@@ -13,13 +14,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from statistics import mean
 
 from benchmarks.recipe_jobs import CORES, confine_to_cores
-from benchmarks.repeats import alternate
+from benchmarks.repeats import alternate_until_stable
 from benchmarks.report import Json
 from benchmarks.scoreboard.elasticity.jobs import Job, kill_rank, wait_until
 from benchmarks.scoreboard.model import Request, Result
+from benchmarks.scoreboard.rows import ROWS
 from benchmarks.service import Service, running
 from service.settings import ROOT
 
@@ -27,7 +28,7 @@ SCRIPTS = ROOT / "benchmarks" / "programs" / "own_loop"
 KILL_STEPS = 100_000, 105_000
 IN_FLIGHT_SECONDS = 0.1
 POLL_SECONDS = 0.05
-ROUNDS = 11
+ROUNDS = range(8, 25)
 """Step times differ by 15 % between processes, so many short runs resolve more than a few long ones."""
 
 
@@ -96,10 +97,14 @@ def wait_for_step(log: Path, step: int) -> None:
 def measure_step(service: Service, scratch: Path) -> Result:
     """Run the classifier with and without recording, in turns."""
     runs = {resume: partial(run_classifier, service, scratch, resume) for resume in ("auto", "script")}
-    recorded, unrecorded = alternate(runs, ROUNDS).values()
+    recorded, unrecorded = alternate_until_stable(runs, find_step_ms, ROWS["loop-step"].tolerance, ROUNDS).values()
     wrong = "" if len({report["weights"] for report in recorded + unrecorded}) == 1 else "the final weights differ"
-    ours, theirs = ([1000 * mean(each["seconds"][1:]) for each in reports] for reports in (recorded, unrecorded))
-    return Result("loop-step", ours, {"unrecorded": theirs}, wrong)
+    return Result("loop-step", [*map(find_step_ms, recorded)], {"unrecorded": [*map(find_step_ms, unrecorded)]}, wrong)
+
+
+def find_step_ms(report: Json) -> float:
+    """Return the mean step time of the last epoch, in milliseconds."""
+    return float(1000 * report["seconds"][-1])
 
 
 def run_classifier(service: Service, scratch: Path, resume: str) -> Json:

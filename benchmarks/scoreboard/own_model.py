@@ -1,72 +1,63 @@
-"""Steps of a user's own model, a small GPT, on one rank and on two, beside the same model in PyTorch.
+"""The CPU time of a step of a user's own model, a small GPT, beside the same model in PyTorch.
 
-The GPT has four blocks of width 256, and a step has eight micro-batches of 8 × 128 tokens. Muster runs local ranks in
-its default execution mode, without the conformance check. PyTorch uses DTensor and 1F1B, and has fused kernels for
-attention and GELU. Both have one thread per rank, but in graph mode, a single rank also uses the idle core for part of
-each matmul. A step time is the median of all steps. Muster's layouts must give one hash.
+The GPT has four blocks of width 256, and a step has eight micro-batches of 8 × 128 tokens. Muster runs one local rank
+in its default execution mode, without the conformance check. PyTorch has fused kernels for attention and GELU, and
+keeps freed memory in its heap. Both have one compute thread. CPU time covers all threads of the process, because graph
+mode also uses an idle core for part of each matmul. The first step is not timed.
+
+A detail gives the time of the same network in plain MindSpore, which separates its kernels from Muster's overhead.
 """
 
+import json
+import time
 from collections.abc import Iterator
-from dataclasses import dataclass
-from math import prod
 from pathlib import Path
-from statistics import median
-from tempfile import TemporaryDirectory
 
-from benchmarks.peers.torch_run import PEERS, TIMEOUT, run_torch
-from benchmarks.recipe_jobs import confine_to_cores, read_peak_bytes, share_fork_server
+import numpy as np
+import psutil
+
+from benchmarks.peers.torch_run import PEERS, call_torch
+from benchmarks.recipe_jobs import confine_to_cores
 from benchmarks.report import Json
 from benchmarks.scoreboard.model import Request, Result
+from benchmarks.service import run_in_tree
 from service.settings import ROOT
-from workers.common.wire.reports import RankReport
-from workers.local import run_local
+from workers.common.wire.activity import read_page
+from workers.local import LocalRank, LocalRun
 
 GPT = ROOT / "benchmarks" / "programs" / "gpt"
-SPEC: Json = {"name": "gpt", "program": "program:build", "shards": 8, "shard_batch": 8, "steps": 3}
-LAYOUTS = {"gpt-tensor": {"tensor": 2}, "gpt-pipeline": {"stages": 2}}
+STEPS = 4
+MICRO_BATCHES = 8
+SPEC: Json = {"name": "gpt", "program": "program:build", "shards": MICRO_BATCHES, "shard_batch": 8, "steps": STEPS + 1}
+"""A step ends where the next begins, so the job has a further one."""
+POLL_SECONDS = 0.005
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    """The step time, the first rank's peak RSS, and the hash of Muster's weights."""
-
-    seconds: float
-    peak_bytes: int
-    weights_sha256: str = ""
-
-
-def run_muster(layout: dict[str, int], scratch: Path) -> Run:
-    """Train to the end. The slowest rank's step time counts."""
-    peaks = [0]
-
-    def note_peak(report: RankReport) -> None:
-        if report.state in ("training", "saving"):
-            peaks.append(read_peak_bytes(report.pid))
-
-    spec = SPEC | {"layout": layout}
-    with TemporaryDirectory(dir=scratch) as folder:
-        run = run_local(spec, GPT, prod(layout.values()), Path(folder), note_peak, servers=share_fork_server(scratch))
-    return Run(max(report.seconds["step_whole"] for report in run.reports), max(peaks), run.result.weights_sha256)
+def wait_for_step(rank: LocalRank, step: int) -> float:
+    """Return the rank's CPU seconds when it begins the step with this index."""
+    while read_page(rank.process.folder / "phase")[1] < step:
+        if rank.exit or rank.report.failure:
+            raise RuntimeError(f"the rank failed before step {step}: {rank.report.failure or rank.exit}")
+        time.sleep(POLL_SECONDS)
+    times = psutil.Process(rank.process.pid).cpu_times()
+    return float(times.user + times.system)
 
 
-def run_pytorch(layout: dict[str, int]) -> Run:
-    """Train the same number of steps."""
-    how = "staged" if "stages" in layout else "whole"
-    arguments = f"--how={how}", f"--count={SPEC['shards']}", f"--steps={SPEC['steps']}"
-    found = run_torch(str(PEERS / "gpt_step.py"), prod(layout.values()), arguments, TIMEOUT)
-    return Run(median(found["seconds"]), found["peak_bytes"])
+def time_muster(scratch: Path) -> list[float]:
+    """Return the CPU seconds of each step after the first."""
+    run = LocalRun(SPEC | {"checkpoint": {"every_seconds": 0}}, GPT, 1, scratch)
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        return list(np.diff([wait_for_step(run.ranks[0], step) for step in range(1, STEPS + 1)]))
+    finally:
+        run.end()
 
 
 def measure(request: Request) -> Iterator[Result]:
-    """Run one rank, which gives the expected hash, and then the selected layouts."""
+    """Run each framework once."""
     confine_to_cores()
-    theirs = run_pytorch({})
-    single = run_muster({}, request.scratch)
-    yield Result("gpt", [single.seconds], {"PyTorch": [theirs.seconds]})
-    yield Result("gpt-memory", [single.peak_bytes / 1e9], {"PyTorch": [theirs.peak_bytes / 1e9]})
-    for row in (row for row in LAYOUTS if row in request.rows):
-        theirs = run_pytorch(LAYOUTS[row])
-        ours = run_muster(LAYOUTS[row], request.scratch)
-        wrong = "" if ours.weights_sha256 == single.weights_sha256 else "the weights differ from those of one rank"
-        details = {"speedup over one rank": single.seconds / ours.seconds}
-        yield Result(row, [ours.seconds], {"PyTorch": [theirs.seconds]}, wrong, details)
+    [theirs] = call_torch(PEERS / "gpt_step.py", ("train_gpt", STEPS, MICRO_BATCHES), heap="kept")
+    ours = time_muster(request.scratch)
+    plain = json.loads(run_in_tree(ROOT, str(GPT / "plain.py"), str(STEPS), str(MICRO_BATCHES)).splitlines()[-1])
+    yield Result("gpt", ours, {"PyTorch": theirs[1:]}, details={"plain MindSpore, s": float(np.median(plain[1:]))})

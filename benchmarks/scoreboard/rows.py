@@ -62,6 +62,7 @@ SERVICE_ROWS = (
         measurement="own_loop",
         goal=Ratio(1.03),
         limit=Ratio(1.15),
+        tolerance=0.03,
     ),
     Row(
         name="elastic-step",
@@ -70,6 +71,7 @@ SERVICE_ROWS = (
         measurement="elastic_script",
         goal=Ratio(1.1),
         limit=Ratio(1.3),
+        tolerance=0.05,
     ),
     Row(
         name="checkpoint",

@@ -74,37 +74,20 @@ TRAINING_ROWS = (
     Row(
         name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.5)
     ),
-    Row(name="gpt", title="Custom GPT, step", unit="s", measurement="own_model", goal=Ratio(1.2), limit=Ratio(3)),
     Row(
-        name="gpt-memory",
-        title="Custom GPT, peak memory",
-        unit="GB",
-        measurement="own_model",
-        goal=Ratio(1),
-        limit=Ratio(2.2),
-    ),
-    Row(
-        name="gpt-tensor",
-        title="Custom GPT, tensor parallelism",
+        name="gpt",
+        title="Custom GPT, CPU time of a step",
         unit="s",
         measurement="own_model",
-        goal=Ratio(1),
-        limit=Ratio(2.3),
-    ),
-    Row(
-        name="gpt-pipeline",
-        title="Custom GPT, two pipeline stages",
-        unit="s",
-        measurement="own_model",
-        goal=Ratio(1),
-        limit=Ratio(3.5),
+        goal=Ratio(1.2),
+        limit=Ratio(3),
     ),
     Row(
         name="npu-host",
         title="Emulated NPU, layer host time",
         unit="ms",
         measurement="npu",
-        goal=Ratio(0.8),
+        goal=Ratio(0.89),  # 0.8 times the time of 0.5.0, of which 0.6.0 takes 0.9
         limit=Ratio(1.3),
     ),
     Row(

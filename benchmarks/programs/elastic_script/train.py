@@ -17,6 +17,7 @@ BATCH_SIZE = 32
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
+parser.add_argument("--epochs", type=int, default=4)
 parser.add_argument("--augment", action="store_true")
 args = parser.parse_args()
 ms.set_context(mode=ms.GRAPH_MODE)
@@ -49,7 +50,7 @@ network = nn.SequentialCell(
 )
 optimizer = nn.Momentum(network.trainable_params(), 0.001, 0.9)
 clock = Clock()
-ms.Model(network, nn.CrossEntropyLoss(), optimizer).train(2, data, callbacks=[train.LossMonitor(), clock])
+ms.Model(network, nn.CrossEntropyLoss(), optimizer).train(args.epochs, data, callbacks=[train.LossMonitor(), clock])
 if get_rank() == 0:
     weights = np.concatenate([item.asnumpy().ravel() for item in network.trainable_params()])
     args.out.write_text(json.dumps({"times": clock.times, "weights": weights.tolist()}))

@@ -4,7 +4,7 @@
 import numpy as np
 from mindspore import nn, ops
 
-CONTEXT, WIDTH, HEADS, BLOCKS, LETTERS, PARTS = 128, 256, 4, 4, 96, 2
+CONTEXT, WIDTH, HEADS, BLOCKS, LETTERS = 128, 256, 4, 4, 96
 
 
 class Gelu(nn.Cell):
@@ -15,24 +15,24 @@ class Gelu(nn.Cell):
 
 
 class Attention(nn.Cell):
-    """Causal attention over one tensor partition of the heads."""
+    """Causal attention."""
 
-    def __init__(self, heads):
+    def __init__(self):
         super().__init__()
-        self.heads, self.size = heads, WIDTH // HEADS
-        self.mix = nn.Dense(WIDTH, 3 * heads * self.size)
-        self.out = nn.Dense(heads * self.size, WIDTH, has_bias=False)
+        self.size = WIDTH // HEADS
+        self.mix = nn.Dense(WIDTH, 3 * WIDTH)
+        self.out = nn.Dense(WIDTH, WIDTH, has_bias=False)
         self.mask = ops.triu(ops.full((CONTEXT, CONTEXT), -1e9), 1)
 
     def construct(self, x):
-        batch, width = x.shape[0], self.heads * self.size
-        mixed = self.mix(x).reshape(batch, CONTEXT, 3, self.heads, self.size).transpose(2, 0, 3, 1, 4)
+        batch = x.shape[0]
+        mixed = self.mix(x).reshape(batch, CONTEXT, 3, HEADS, self.size).transpose(2, 0, 3, 1, 4)
         scores = ops.matmul(mixed[0], mixed[1].swapaxes(-1, -2)) * self.size**-0.5 + self.mask
-        return self.out(ops.matmul(ops.softmax(scores, -1), mixed[2]).transpose(0, 2, 1, 3).reshape(batch, CONTEXT, width))
+        return self.out(ops.matmul(ops.softmax(scores, -1), mixed[2]).transpose(0, 2, 1, 3).reshape(batch, CONTEXT, WIDTH))
 
 
-class Half(nn.Cell):
-    """A pre-norm residual sublayer. It is a separate cell so that a stage boundary can fall inside a block."""
+class Residual(nn.Cell):
+    """A pre-norm residual sublayer."""
 
     def __init__(self, inner):
         super().__init__()
@@ -43,8 +43,7 @@ class Half(nn.Cell):
 
 
 def feed():
-    inner = 4 * WIDTH // PARTS
-    return nn.SequentialCell(nn.Dense(WIDTH, inner), Gelu(), nn.Dense(inner, WIDTH, has_bias=False))
+    return nn.SequentialCell(nn.Dense(WIDTH, 4 * WIDTH), Gelu(), nn.Dense(4 * WIDTH, WIDTH, has_bias=False))
 
 
 class Embed(nn.Cell):
@@ -66,8 +65,7 @@ def loss(logits, targets):
 def build(ctx):
     cells = [Embed()]
     for _ in range(BLOCKS):
-        for part in (lambda: Attention(HEADS // PARTS), feed):
-            cells.append(Half(ctx.Sum([part() for _ in range(PARTS)])))
+        cells += [Residual(Attention()), Residual(feed())]
     cells.append(nn.SequentialCell(nn.LayerNorm((WIDTH,)), nn.Dense(WIDTH, LETTERS, has_bias=False)))
     codes = np.random.default_rng(3).integers(0, LETTERS, (512, CONTEXT)).astype(np.int32)
     return ctx.Program(

@@ -1,6 +1,6 @@
 """A PyNative own training loop of the size of MindSpore's quick start, on synthetic images: `classifier.py FILE`.
 
-The file receives each epoch's seconds per step, and a digest of the final weights.
+The file receives the seconds per step of a short and of a whole epoch, and a digest of the final weights.
 """
 
 import json
@@ -13,8 +13,8 @@ import mindspore.dataset as ds
 import numpy as np
 from mindspore import nn
 
-EPOCHS = 3
 BATCHES = 100
+WARM_UP_BATCHES = 10
 
 ms.set_seed(1)
 pixels = np.random.RandomState(0).randint(0, 256, (BATCHES * 64, 28, 28, 1), np.uint8)
@@ -28,14 +28,14 @@ optimizer = nn.SGD(network.trainable_params(), 0.01)
 compute_gradients = ms.value_and_grad(lambda x, y: criterion(network(x), y), None, optimizer.parameters)
 
 seconds = []
-for epoch in range(EPOCHS):
+for epoch, batches in enumerate([data.take(WARM_UP_BATCHES), data]):
     started = time.perf_counter()
-    for step, (x, y) in enumerate(data.create_tuple_iterator(num_epochs=1), 1):
+    for step, (x, y) in enumerate(batches.create_tuple_iterator(num_epochs=1), 1):
         loss, gradients = compute_gradients(x, y)
         optimizer(gradients)
         if step % 100 == 0:
             print(f"epoch {epoch}, step {step}, loss {loss.item():.4f}")
-    seconds.append((time.perf_counter() - started) / BATCHES)
+    seconds.append((time.perf_counter() - started) / step)
 
 digest = zlib.crc32(b"".join(weight.asnumpy().tobytes() for weight in network.trainable_params()))
 with open(sys.argv[1], "w") as file:

@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 import safetensors.numpy
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from benchmarks.memory import MemorySampler
 from service.install.home import free_port
 from service.settings import load_settings, read_token
 from tests.support.e2e.jobs import AT_MOST_TWO, ONE, Json, closed, held, undisturbed, wait_ranks, wait_step
@@ -70,6 +72,7 @@ def test_logs_of_the_dead_node(muster: Muster) -> None:
 def test_job_checkpoints_pauses_resumes_to_the_same_weights_and_is_exported(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, checkpoint={"every_seconds": 0, "every_steps": 0})
     asked = wait_step(muster, job, 2)["step"]
+    check_memory(muster, job)
     muster.client.wish(job, "checkpoint")
     [saved] = eventually(lambda: muster.client.rows(job, "checkpoints"), 30)
     assert saved["step"] >= asked
@@ -88,6 +91,16 @@ def test_job_checkpoints_pauses_resumes_to_the_same_weights_and_is_exported(must
     assert ended["result"]["weights_sha256"] == undisturbed(TINY)["weights_sha256"]
     assert ended["steps_redone"] == 0
     check_archive(muster, ended)
+
+
+def check_memory(muster: Muster, job: str) -> None:
+    """Check that the benchmarks count each kind of process, and that Ray's launcher omits its optional libraries."""
+    supervisor = psutil.Process(muster.processes("api")[0].ppid())
+    rank = psutil.Process(muster.client.rows(job, "ranks")[0]["pid"])
+    [launcher] = [child for child in supervisor.children() if "service.cluster.node" in child.cmdline()]
+    expected = {supervisor.pid, launcher.pid, host_of(rank.pid).pid, rank.ppid(), rank.pid}
+    assert expected <= MemorySampler(muster.home).list_members()
+    assert [item.path for item in launcher.memory_maps() if "/grpc/" in item.path or "/aiohttp/" in item.path] == []
 
 
 def check_archive(muster: Muster, finished: Json) -> None:

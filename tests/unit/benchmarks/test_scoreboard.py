@@ -6,13 +6,14 @@ import shutil
 import textwrap
 from dataclasses import replace
 
+import numpy as np
 import psutil
 import pytest
 
 from benchmarks import __main__ as command
 from benchmarks import publish
 from benchmarks.origin import Origin
-from benchmarks.repeats import alternate
+from benchmarks.repeats import alternate, alternate_until_stable, estimate_uncertainty
 from benchmarks.scoreboard import elasticity, record, runner
 from benchmarks.scoreboard.cells import Cells, format_cells
 from benchmarks.scoreboard.elasticity.goodput import KILL_INTERVAL_SECONDS, KILLS, compute_goodput
@@ -21,7 +22,7 @@ from benchmarks.scoreboard.elasticity.kill import split_delay
 from benchmarks.scoreboard.model import Ratio, Result, Row
 from benchmarks.scoreboard.rows import ROWS
 from benchmarks.scoreboard.verdict import Status, judge_row
-from tests.migrations.releases import RELEASE_0_3
+from tests.migrations.releases import LATEST, RELEASE_0_3
 from tests.support.eventually import eventually
 
 TIME = Row(name="time", title="Time", unit="s", measurement="any", goal=Ratio(1), limit=Ratio(2), noise=0.5)
@@ -54,6 +55,12 @@ def test_a_median_is_judged_against_the_strongest_reference(row, muster, referen
 def test_cells_show_ranges_the_ratio_and_the_distance_to_the_goal():
     cells = format_cells(TIME, Result("time", [14.0, 15.0, 17.0], {"weak": [30.0], "TRL": [10.0]}))
     assert cells == Cells("≤1×", "missed by 5 s", "15 s (14–17)", "10 s, TRL", "1.50×")
+
+
+def test_cells_show_the_uncertainty_and_an_unstable_ratio():
+    result = Result("time", [9.0, 20.0, 33.0], {"a": [10.0, 20.0, 30.0]})
+    stable, unstable = (format_cells(replace(TIME, tolerance=each), result) for each in (0.3, 0.2))
+    assert (stable.ratio, stable.status, unstable.status) == ("1.00× ±28.7 %", "met", "met; unstable after 3 rounds")
 
 
 def test_there_are_at_most_28_rows_and_each_has_a_measurement():
@@ -108,7 +115,7 @@ def test_a_whole_run_is_recorded_and_published_and_a_missed_goal_does_not_fail_i
 
 
 def test_some_rows_or_an_older_release_are_measured_without_a_record(run):
-    assert run("goodput", "kill") == (0, [(["kill", "goodput"], command.LATEST)])
+    assert run("goodput", "kill") == (0, [(["kill", "goodput"], LATEST)])
     assert {commit for _, commit in run("--release", "0.4.0")[1]} == {command.RELEASE_0_4}
     assert not record.RECORD.exists()
 
@@ -232,3 +239,21 @@ def test_every_step_of_a_disturbed_job_must_match_the_reference(ours, redone, is
 def test_runs_alternate_in_both_orders():
     clock = iter(range(6))
     assert alternate({"a": clock.__next__, "b": clock.__next__}, 3) == {"a": [0, 3, 4], "b": [1, 2, 5]}
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "rounds"),
+    [
+        ([2, 4, 8, 16, 32, 64], [1, 2, 4, 8, 16, 32], 3),
+        ([1.06, 1, 1, 1, 1, 1], [1] * 6, 5),
+        ([1, 2] * 3, [1] * 6, 6),
+    ],
+    ids=["drift", "outlier", "never stable"],
+)
+def test_runs_alternate_until_their_ratio_is_stable_within_the_bounds(ours, theirs, rounds):
+    runs = {"ours": iter(ours).__next__, "theirs": iter(theirs).__next__}
+    assert alternate_until_stable(runs, float, 0.05, range(3, 7)) == {"ours": ours[:rounds], "theirs": theirs[:rounds]}
+
+
+def test_the_uncertainty_is_that_of_students_interval():
+    assert estimate_uncertainty(np.exp([-0.1, 0, 0.1]), [1] * 3) == pytest.approx(math.expm1(0.4303 / 3**0.5), 1e-3)
