@@ -80,7 +80,7 @@ def check_precision(request: RecipeRequest, choice: Choice) -> None:
     fields = read_fields(choice.spec)
     if fields is None or request.precision != "bf16":
         return
-    if fields.precision.compute == "bf16" and fields.resources.device != "npu":
+    if fields.precision.compute == "bf16" and fields.resources.device == "gpu":
         why = Reason.of("finetune_bf16_needs_npu", kind=fields.resources.device.upper())
         raise ValueError(Reason.all([why, *choice.notes]))
 

@@ -7,9 +7,9 @@ from collections.abc import Collection
 
 from api.finetune.devices import Choice
 from api.finetune.request import read_fields
-from service.control.state.features import can_use_kernels
 from workers.common.messages.reason import Json, Reason
 from workers.common.release import parse_release
+from workers.common.spec.model import can_use_kernels
 from workers.recipes.finetune.option_groups.training import KERNEL_VERSION
 
 FIRST_RELEASE = "0.6.0"

@@ -8,13 +8,16 @@ import pytest
 
 from service.settings import ROOT
 from tests.arm.measure import STEPS
-from tests.numerics.recipes.kernel_jobs import HASHES, pause_job
+from tests.numerics.recipes.kernel_jobs import BF16, BF16_HASHES, HASHES, pause_job
 from tests.support.kernel_cases import DIGESTS
 from workers.common.wire.findings import END, parse_findings
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(7200)]
 PYTHON = ROOT / ".tools" / "aarch64" / "bin" / "python"
 MODES = ("graph", "blocks", "eager")
+IN_EACH_PRECISION = pytest.mark.parametrize(
+    ("precision", "hashes"), [({}, HASHES), (BF16, BF16_HASHES)], ids=["fp32", "bf16"]
+)
 
 
 def measure(python, machine, *arguments):
@@ -64,18 +67,21 @@ def test_every_thread_of_a_rank_flushes_subnormals(python, machine, tmp_path):
 
 
 def test_the_cpu_kernels_have_the_results_of_x86():
+    """The module fails if its digest of the bf16 products differs."""
     assert json.loads(subprocess.check_output([PYTHON, "-m", "tests.support.kernel_cases"], cwd=ROOT)) == DIGESTS
 
 
-def test_jobs_on_the_cpu_kernels_have_the_hashes_of_x86(tmp_path):
-    output = subprocess.check_output(
-        [PYTHON, "-m", "tests.numerics.recipes.kernel_jobs", tmp_path], cwd=ROOT, text=True
-    )
-    assert json.loads(output.splitlines()[-1]) == HASHES
+def run_jobs(folder, precision, *names):
+    command = PYTHON, "-m", "tests.numerics.recipes.kernel_jobs", folder, *names, *["--bf16"] * bool(precision)
+    return json.loads(subprocess.check_output(command, cwd=ROOT, text=True).splitlines()[-1])
 
 
-def test_a_job_on_the_cpu_kernels_moves_from_x86(tmp_path):
-    pause_job("full", tmp_path / "full")
-    command = PYTHON, "-m", "tests.numerics.recipes.kernel_jobs", tmp_path, "full"
-    output = subprocess.check_output(command, cwd=ROOT, text=True)
-    assert json.loads(output.splitlines()[-1]) == {"full": HASHES["full"]}
+@IN_EACH_PRECISION
+def test_jobs_on_the_cpu_kernels_have_the_hashes_of_x86(tmp_path, precision, hashes):
+    assert run_jobs(tmp_path, precision) == hashes
+
+
+@IN_EACH_PRECISION
+def test_a_job_on_the_cpu_kernels_moves_from_x86(tmp_path, precision, hashes):
+    pause_job("full", tmp_path / "full", **precision)
+    assert run_jobs(tmp_path, precision, "full") == {"full": hashes["full"]}

@@ -1,17 +1,19 @@
 """Each CPU kernel on odd shapes, beside its definition in float64.
 
-`python -m tests.support.kernel_cases` checks all of them, and prints a digest of their results. It needs only NumPy, so
-it also runs under AddressSanitizer and on aarch64.
+`python -m tests.support.kernel_cases` checks all of them, also in bf16, and prints a digest of their fp32
+results. It needs only NumPy, so it also runs under AddressSanitizer and on aarch64.
 """
 
 import ctypes
 import hashlib
 import json
 import sys
+from itertools import product
 
 import numpy as np
 
-from workers.kernels.bindings import Attention, Kernels, Rows
+from workers.kernels.bf16 import run_probe, select_arithmetic
+from workers.kernels.bindings import Arithmetic, Attention, Kernels, Rows
 from workers.kernels.library import load_library
 from workers.kernels.series import compute_cos, compute_cos_sin, compute_log, compute_power
 from workers.numerics import square_sums
@@ -32,6 +34,8 @@ DIGESTS = {
     "update": "61f4035777706cd5",
 }
 """The results of kernel version 1, on every CPU."""
+BF16_DIGEST = "2b74d9bc517d4284"
+"""The same for its products in bf16."""
 GELU = 1.5957691216057308, 0.07135481627260025
 
 
@@ -71,6 +75,43 @@ def multiply(kernels, rng):
             is_selected = np.arange(m) % 3 > 0
             kernels.matmul(a, stored, some := np.zeros((m, n), np.float32), rows=Rows(is_selected))
             assert some.tobytes() == np.where(is_selected[:, None], out, np.float32(0)).tobytes()
+
+
+def round_operands(values):
+    """Return the nearest numbers with eight significant bits, or zero below 2⁻⁵⁶."""
+    fractions, exponents = np.frexp(values.astype(float))
+    rounded = np.ldexp(np.rint(fractions * 256), exponents - 8)
+    return np.where(np.abs(rounded) < 2.0**-56, 0, rounded)
+
+
+def check_bf16(kernels):
+    """Compare products in bf16 with float64 and with the bits of fp32, both on rounded operands. Return a digest."""
+    rng = np.random.default_rng(0)
+    digest = hashlib.sha256(b"".join(run_probe(kernels)))
+    shapes = [(1, 1, 1), (0, 3, 2), (2, 3, 0), (7, 5, 3), (13, 33, 17), (25, 64, 577), (9, 96, 34), (19, 48, 610)]
+    shapes += [(277, 17, 66), (4, 16, 32), (16, 37, 608)]
+    layouts = np.asfortranarray, np.ascontiguousarray, lambda x: x.repeat(2, 1)[:, ::2]
+    for (m, n, k), kind, scale in product(shapes, ("float32", "bfloat16", "float16"), (1, 2.0**-54)):
+        a = draw(rng, m, k, scale=scale)
+        stored, b = store_as(draw(rng, k, n, scale=1 if kind == "float16" else scale), kind)
+        operands = [*map(round_operands, (a, b))]
+        expected = np.matmul(*operands)
+        kernels.in_fp32.matmul(*(each.astype(np.float32) for each in operands), plain := empty(m, n))
+        np.testing.assert_allclose(plain, expected, rtol=0, atol=TOLERANCE * np.abs(expected).max(initial=0))
+        for left, right in (0, 0), (0, 1), (1, 0), (1, 1), (2, 2):
+            kernels.matmul(layouts[left](a), layouts[right](stored), out := empty(m, n))
+            assert out.tobytes() == plain.tobytes(), (m, n, k, kind, left, right)
+        for rows in None, Rows(np.arange(m) % 3 > 0):
+            kernels.matmul(a, np.asfortranarray(stored), out, adds=True, rows=rows)
+            kernels.in_fp32.matmul(*(each.astype(np.float32) for each in operands), plain, adds=True, rows=rows)
+            assert out.tobytes() == plain.tobytes(), (m, n, k, kind)
+        digest.update(out.tobytes())
+    return digest.hexdigest()[:16]
+
+
+def list_bf16_forms(library):
+    """Return the portable form, and the native one if this CPU has it."""
+    return sorted({Arithmetic.ROUNDED, select_arithmetic(library)})
 
 
 def compute_softmax(x):
@@ -296,4 +337,6 @@ def check_case(name, kernels):
 
 if __name__ == "__main__":
     library = ctypes.CDLL(sys.argv[1]) if sys.argv[1:] else load_library()
+    for form in list_bf16_forms(library):
+        assert check_bf16(Kernels(library, 1, form)) == BF16_DIGEST, form
     sys.stdout.write(json.dumps({name: check_case(name, Kernels(library)) for name in CASES}))

@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from enum import IntEnum
+from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
@@ -26,7 +28,8 @@ from .arrays import (
 SIGNATURES = {
     "count_scratch_bytes": (0, 0),
     "count_attention_floats": (1, 0),
-    "matmul": (15, 0),
+    "count_terms_per_instruction": (0, 0),
+    "matmul": (16, 0),
     "attend": (17, 1),
     "count_delta_rule_floats": (3, 0),
     "delta_rule": (6, 0),
@@ -60,6 +63,17 @@ GateFactors = tuple[float, float]
 _type_numbers: dict[Any, int | None] = {}
 
 
+class Arithmetic(IntEnum):
+    """How `matmul` computes. The values are those in matmul.c."""
+
+    UNROUNDED = 0
+    """fp32."""
+    ROUNDED = 1
+    """bf16 on any CPU: fp32 on operands that are rounded to bfloat16."""
+    PAIRED = 2
+    """bf16 with the instructions of AVX512-BF16."""
+
+
 @dataclass(frozen=True, slots=True)
 class Attention:
     """The shape of a causal attention.
@@ -87,16 +101,22 @@ class Rows:
 class Kernels:
     """One build of the library. Threads divide the outputs, never a sum, so their number affects no result."""
 
-    def __init__(self, library: ctypes.CDLL, threads: int = 1) -> None:
+    def __init__(self, library: ctypes.CDLL, threads: int = 1, arithmetic: Arithmetic = Arithmetic.UNROUNDED) -> None:
         for name, (integers, floats) in SIGNATURES.items():
             function = getattr(library, name)
             function.argtypes = [ctypes.c_long] * integers + [ctypes.c_float] * floats
             function.restype = ctypes.c_long if name.startswith("count_") else None
+        self.arithmetic = arithmetic
         self._library = library
         self._threads = threads
         self._pools: dict[int, ThreadPoolExecutor] = {}
         """By process id, because a forked process has none of its parent's threads."""
         self._local = threading.local()
+
+    @cached_property
+    def in_fp32(self) -> "Kernels":
+        """The same kernels without rounding, for the sums that are computed as products with ones."""
+        return Kernels(self._library, self._threads) if self.arithmetic else self
 
     def matmul(self, a: Array, b: Array, out: Array, *, adds: bool = False, rows: Rows | None = None) -> None:
         """Write a @ b to `out`, or add it, in all or some `rows`. Any strides work, and `b` may have a 16-bit type."""
@@ -112,13 +132,14 @@ class Kernels:
         left = *((0, m) if rows is None else (rows.address, len(rows.indexes))), len(b), get_address(a), *a.strides
         right = get_address(b)
         result = get_address(out)
+        options = stride, adds, self.arithmetic
         if self._threads == 1:
-            self._library.matmul(self._get_scratch(), n, *left, right, *b.strides, b_type, result, stride, adds)
+            self._library.matmul(self._get_scratch(), n, *left, right, *b.strides, b_type, result, *options)
             return
 
         def multiply(begin: int, end: int) -> None:
             columns = right + begin * b.strides[1], *b.strides, b_type
-            self._library.matmul(self._get_scratch(), end - begin, *left, *columns, result + 4 * begin, stride, adds)
+            self._library.matmul(self._get_scratch(), end - begin, *left, *columns, result + 4 * begin, *options)
 
         self._divide(multiply, n, THREAD_COLUMNS, m * b.size)
 

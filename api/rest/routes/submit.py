@@ -39,7 +39,6 @@ from service.admission.supply import Supply
 from service.backend import Backend
 from service.control.scheduling.placement import needs_of
 from service.control.scheduling.shortage import describe_units
-from service.control.state.features import is_recipe, uses_kernels
 from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
@@ -47,7 +46,7 @@ from workers.common.jobfolder.jobfile import parse_job_file
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NESTING, check_storable, find_param_warnings, list_levels
 from workers.common.spec.errors import MAX_ERRORS, field_error
-from workers.common.spec.model import DIGEST, JobSpec
+from workers.common.spec.model import DIGEST, JobSpec, is_recipe, uses_kernels
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft
 from workers.common.storage.artifacts.workspace_versions import has_version, omit_version

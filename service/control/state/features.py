@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from service.control.state.job import Job
 from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
-from workers.common.spec.model import JobFields, JobSpec
+from workers.common.spec.model import JobSpec, is_recipe, uses_kernels
 from workers.common.wire.features import Feature
 from workers.common.wire.reports import HostReport
 
@@ -98,24 +98,10 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
 def _list_required_by_recipe(spec: JobSpec) -> Iterator[tuple[Feature, Reason]]:
     if uses_kernels(spec):
         yield Feature.CPU_KERNELS, Reason.of("kernels_node_too_old", value=spec.params["kernels"])
+    if uses_kernels(spec) and spec.precision.compute == "bf16":
+        yield Feature.BF16_CPU_KERNELS, Reason.of("bf16_node_too_old")
     if is_recipe(spec) and (spec.params.get("padding_free") or spec.params.get("pack_length")):
         yield Feature.FILLED_MICRO_BATCHES, Reason.of("padding_free_node_too_old")
-
-
-def can_use_kernels(spec: JobFields) -> bool:
-    """Return whether Muster's CPU kernels apply to a job of the recipe. Otherwise it ignores `params.kernels`."""
-    return spec.resources.device == "cpu" and spec.precision.compute == "fp32" and spec.execution != "graph"
-
-
-def is_recipe(spec: JobFields) -> bool:
-    """Recognize a job of the recipe. Other programs may have one of these fields."""
-    names = spec.params.keys()
-    return bool(spec.program == "program:build" and names & {"model", "config"} and names & {"data", "sources"})
-
-
-def uses_kernels(spec: JobFields) -> bool:
-    """Return whether this is a job of the recipe that computes with the kernels."""
-    return is_recipe(spec) and bool(spec.params.get("kernels")) and can_use_kernels(spec)
 
 
 def _is_pretraining(spec: JobSpec) -> bool:

@@ -1,6 +1,7 @@
 """Small jobs on the CPU kernels, and their hashes on every CPU.
 
-`kernel_jobs FOLDER` trains them and prints their hashes. `kernel_jobs FOLDER NAME` resumes one instead.
+`kernel_jobs FOLDER` trains them and prints their hashes. `kernel_jobs FOLDER NAME` resumes one instead. A last
+argument `--bf16` selects that precision.
 """
 
 import json
@@ -26,6 +27,19 @@ HASHES = {
     "pretraining with DeltaNet": "6d93d82ee8aa38117cf9102a27de27c16d838d3a6a0196c69c714cbceac50f00",
 }
 """The weights of kernel version 1. If a machine gets others, the guarantee does not hold on it: do not record them."""
+BF16_HASHES = {
+    "LoRA": "029e4e4acb419b388f5918d5b97aa9219cf8a5280aafd282de68ab1be369fc0f",
+    "full": "c19da2a2e5fd09afffd6d419b8a45292432856b9895d27156e673b56422e4ffa",
+    "pretraining": "3b4e5aeebcdbb4579131a9393b45a583ea322166989c39557cdd8b83e4409bb5",
+    "DPO": "59380242d335a9542eebf12ac709bd0a1468867d1c3d94d31ac3ac5d37a69584",
+    "GRPO": "a96c430db12d6baa1ddeb81a226cf10cc11c7e2559b2f5630f7f7640e3e704a0",
+    "GRPO with latent attention": "3fb615d6525bf67aaa764c0163adab66c012262cc4b7e53cc6b357dbe02d1645",
+    "distillation": "499cc1324579df204aa49b332385c361f7e9fc20d9d271bb4585d3856d2112f8",
+    "pretraining with experts": "c327bab8e2d8a5ae84b2112534a5e88c5e2638374b516c4474793115d87df178",
+    "pretraining with DeltaNet": "bfd87c9dead6a5bdab882632f2e59c47590f77591ee2d10905296d293ab5c112",
+}
+"""The same in bf16. They were recorded on one rank, with AVX512-BF16."""
+BF16 = {"precision": {"compute": "bf16"}}
 JOINT = "LoRA", "full", "pretraining"
 """The jobs whose micro-batches share a pass."""
 WIDE = {"model_type": "qwen3", "vocab_size": 1201, "hidden_size": 70, "intermediate_size": 601, "num_hidden_layers": 2}
@@ -99,9 +113,9 @@ def train_job(name, folder, ranks=1, code=RECIPE, **spec):
     return train(code, ranks, folder, **describe_job(name, folder) | spec)
 
 
-def pause_job(name, folder):
+def pause_job(name, folder, **spec):
     """Train a job, and keep the checkpoint of its second step for `resume_job`."""
-    train_job(name, folder, checkpoint={"keep_every": 2})
+    train_job(name, folder, checkpoint={"keep_every": 2}, **spec)
 
 
 def resume_job(name, folder, ranks=1, **spec):
@@ -113,6 +127,7 @@ def resume_job(name, folder, ranks=1, **spec):
 
 if __name__ == "__main__":
     root = Path(sys.argv[1])
-    hashes = {name: resume_job(name, root / name) for name in sys.argv[2:]}
-    hashes = hashes or {name: train_job(name, root / name).result.weights_sha256 for name in HASHES}
+    precision = BF16 if sys.argv[-1] == "--bf16" else {}
+    hashes = {name: resume_job(name, root / name, **precision) for name in sys.argv[2:] if name != "--bf16"}
+    hashes = hashes or {name: train_job(name, root / name, **precision).result.weights_sha256 for name in HASHES}
     sys.stdout.write(json.dumps(hashes))

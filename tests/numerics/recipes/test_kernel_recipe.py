@@ -11,7 +11,17 @@ from tests.numerics.finetune import grpo_gradients as gradients
 from tests.numerics.finetune import rollouts
 from tests.numerics.finetune.draws import make_draw, select_covering_seeds
 from tests.numerics.finetune.preferences import list_pairs
-from tests.numerics.recipes.kernel_jobs import HASHES, JOINT, WIDE, describe_job, pause_job, resume_job, train_job
+from tests.numerics.recipes.kernel_jobs import (
+    BF16,
+    BF16_HASHES,
+    HASHES,
+    JOINT,
+    WIDE,
+    describe_job,
+    pause_job,
+    resume_job,
+    train_job,
+)
 from tests.numerics.recipes.recipe_runs import measure_errors, start_reference, train_with_disruptions
 from tests.numerics.recipes.rollout_runs import LAYOUTS, run_undisturbed
 from tests.support.ranks.forked import run_module
@@ -135,6 +145,31 @@ def test_other_objectives_and_layers_give_the_recorded_hash_without_vector_instr
     assert run.result.weights_sha256 == HASHES[name]
     assert run.reports[0].numeric_class["device"] == "CPU of any model"
     assert not log.exists() or set(log.read_text().split()) == {"1"}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("name", "target", "ranks", "fields"),
+    [
+        ("LoRA", 1, 2, {"layout": {"stages": 2}, "threads": 3}),
+        ("full", 0, 1, {"conformance": "on"}),
+        ("pretraining", 0, 2, {"layout": {"optimizer": 2}, "recompute": "all"}),
+        ("DPO", 2, 1, {}),
+        ("GRPO", 1, 1, {}),
+        ("GRPO with latent attention", 0, 2, {}),
+        ("distillation", 0, 2, {"layout": {"tensor": 2}}),
+        ("pretraining with experts", 1, 1, {"execution": "eager"}),
+        ("pretraining with DeltaNet", 2, 1, {}),
+    ],
+    ids=BF16_HASHES,
+)
+def test_bf16_gives_the_recorded_hash_on_any_target_and_layout(tmp_path, name, target, ranks, fields):
+    environment = {KERNEL_TARGET_VARIABLE: list_targets()[: target + 1][-1]}
+    run = train_job(name, tmp_path, ranks, environment=environment, **BF16, **fields)
+    assert run.result.weights_sha256 == BF16_HASHES[name]
+    assert run.reports[0].numeric_class["device"] == "CPU of any model"
+    assert not any(list_values(run, "sampler_mismatch"))
+    assert "conformance" not in fields or run.result.conformance[0].outcome == "passed"
 
 
 @pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])

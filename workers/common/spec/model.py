@@ -202,7 +202,7 @@ class Precision(Section):
 
     compute: Literal["fp32", "fp16", "bf16"] = "fp32"
     """Compute dtype. fp16 and bf16 enable automatic mixed precision (AMP): matmuls in that dtype, norms and softmax in
-    fp32. bf16 needs an Ascend 910B or later.
+    fp32. bf16 needs an Ascend 910B or later, except in the built-in recipes, which also run it on CPUs.
     """
     loss_scale: LossScale | None = None
     """Loss scale, which prevents gradient underflow. `dynamic` skips a step that overflows and halves the scale, and
@@ -773,6 +773,22 @@ class JobSpec(JobFields):
         return self.budgets.get(kind, BUDGETS[kind])  # type: ignore[call-overload, no-any-return]
 
 
+def can_use_kernels(spec: JobFields) -> bool:
+    """Return whether Muster's CPU kernels apply to a job of the recipe. Otherwise it ignores `params.kernels`."""
+    return spec.resources.device == "cpu" and spec.precision.compute != "fp16" and spec.execution != "graph"
+
+
+def is_recipe(spec: JobFields) -> bool:
+    """Recognize a job of the recipe. Other programs may have one of these fields."""
+    names = spec.params.keys()
+    return bool(spec.program == "program:build" and names & {"model", "config"} and names & {"data", "sources"})
+
+
+def uses_kernels(spec: JobFields) -> bool:
+    """Return whether this is a job of the recipe that computes with the kernels."""
+    return is_recipe(spec) and bool(spec.params.get("kernels")) and can_use_kernels(spec)
+
+
 def fill_execution(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a stored spec as clients see it, with the execution mode that applies."""
     is_unset = "execution" in stored and stored["execution"] is None
@@ -844,8 +860,8 @@ def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason
 
 
 def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
-    if spec.precision.compute == "bf16" and spec.resources.device == "cpu" and not spec.script:
-        yield ("precision", "resources"), Reason.of("precision_bf16_on_cpu")
+    if spec.precision.compute == "bf16" and spec.resources.device == "cpu" and not (spec.script or uses_kernels(spec)):
+        yield ("precision", "resources", "params"), Reason.of("precision_bf16_on_cpu")
     if spec.determinism == "relaxed" and spec.is_plain_script and spec.ranks.most > 1:
         yield ("determinism", "script", "elastic", "ranks"), Reason.of("script_relaxed_ranks")
 

@@ -62,6 +62,7 @@ class Feature(StrEnum):
     """The recipe's `params.stack_experts`, which a model without experts does not need."""
     ELASTIC_SCRIPTS = "elastic_scripts"
     ACCUMULATION_GROUPS = "accumulation_groups"
+    BF16_CPU_KERNELS = "bf16_cpu_kernels"
 
 
 LEGACY_FLAGS = {

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+import msgspec
+
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import TiedWeight
 from workers.common.collector import pause_collector
@@ -79,8 +81,11 @@ class BlockProgram:
         self._replicated = store.parameters.keys() - own.keys()
         declared = frozenset(item.parameter.name for item in buffers(network.roots, program))
         structure = Structure(network, find_recomputed(program.network, work.recompute))
+        precision = work.precision
+        if work.device == "cpu" and precision.compute == "bf16":  # the CPU kernels round, so all tensors are float32
+            precision = msgspec.structs.replace(precision, compute="fp32")
         self.blocks = BlockNetwork(
-            network, structure, store, declared, frozenset(keys), work.seed, work.precision, work.execution == "blocks"
+            network, structure, store, declared, frozenset(keys), work.seed, precision, work.execution == "blocks"
         )
         self._dependencies = DependencyFinder(self.blocks)
         self._allocate(self._replicated)

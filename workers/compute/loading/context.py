@@ -39,7 +39,8 @@ from workers.data.mixture import create_mixture
 from workers.data.rollouts import create_rollouts
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
-from workers.kernels.bindings import Kernels
+from workers.kernels.bf16 import select_arithmetic
+from workers.kernels.bindings import Arithmetic, Kernels
 from workers.kernels.library import list_targets, load_library
 from workers.numerics.numeric_class import CPU_KERNELS
 from workers.program import Context, Program
@@ -95,11 +96,16 @@ def select_kernels(work: Work, hooks: RankHooks, operators: OperatorSelector, ve
     if version != kernels.VERSION:
         raise UnfitNode(Reason.of(Code.KERNEL_VERSION_UNKNOWN, version=version, most=kernels.VERSION))
     stop_pool_spinning()  # no graph will run
-    hooks.cpu_kernels = Kernels(load_library(), work.threads)
+    library = load_library()
+    is_bf16 = work.precision.compute == "bf16"
+    arithmetic = select_arithmetic(library) if is_bf16 else Arithmetic.UNROUNDED
+    hooks.cpu_kernels = Kernels(library, work.threads, arithmetic)
     operators.cpu_kernels = KernelOperators(hooks.cpu_kernels)
     operators.numeric_class[CPU_KERNELS] = str(version)
     if list_targets() == [SLOW_TARGET]:
         operators.notes.append(Reason.of("kernels_without_fma"))
+    if arithmetic == Arithmetic.ROUNDED:
+        operators.notes.append(Reason.of("kernels_without_bf16"))
     return operators.cpu_kernels
 
 
@@ -151,8 +157,8 @@ def call_build(
         load_teacher=partial(load_teacher, models),
     )
     _prepare_process(work, hooks)
-    is_host_fp32 = work.device == "cpu" and work.precision.compute == "fp32" and not LINK.is_copying
-    if is_host_fp32 and work.execution != "graph":
+    is_on_host = work.device == "cpu" and not LINK.is_copying
+    if is_on_host and work.precision.compute != "fp16" and work.execution != "graph":
         select = partial(select_kernels, work, hooks, operators)
         hooks.select_kernels = (lambda version: None) if is_reference else select
     function = load(entry, code)

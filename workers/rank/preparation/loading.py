@@ -130,11 +130,14 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if may_run_inline:
         device = {**device, "kernels": "inline" if run_kernels_inline() else "pooled"}
     set_mode(work.execution)
-    if work.precision.compute == "bf16":
+    is_bf16 = work.precision.compute == "bf16"
+    if is_bf16 and work.device != "cpu":
         get_device(work.device).require_bf16()
     code = Path(work.code)
     call = partial(build, work, partial(Sum, tp_group=tp_group))
     (program, hooks), build_notes = build_for_execution(call, work.execution)
+    if is_bf16 and work.device == "cpu" and hooks.cpu_kernels is None:
+        get_device(work.device).require_bf16()
     program = arrange_data(program, shuffle=work.shuffle, batch=work.shard_batch, seed=work.seed)
     inventory = ProgramInventory(program)
     get_device(work.device).require_selected()

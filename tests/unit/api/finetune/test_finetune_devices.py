@@ -130,9 +130,9 @@ def test_a_mixed_cluster_keeps_a_bf16_job_off_older_npus():
     assert [node.name for node in supply.list_matching(fields)] == ["node 910B3"]
 
 
-def test_bf16_without_npus_is_refused_with_the_cause():
-    with pytest.raises(ValueError, match=pattern("finetune_npus_reserved")):
-        choose(cluster("910B3", teams=[Team("other", {"NPU": 8})]), precision="bf16")
+def test_bf16_without_npus_runs_on_cpus_and_names_the_cause():
+    supply = cluster("910B3", teams=[Team("other", {"NPU": 8})])
+    assert choose(supply, precision="bf16") == ("cpu", "bf16", {"npus_reserved"})
 
 
 @pytest.mark.parametrize(

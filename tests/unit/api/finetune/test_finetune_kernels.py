@@ -57,6 +57,24 @@ def test_a_new_job_stores_the_kernel_version_only_where_it_applies(bench):
         assert get_kernels(submit(bench, kernels=1, **options)) == (1, "finetune_kernels_unused")
 
 
+def test_bf16_on_cpus_needs_the_kernels_and_is_not_the_default(bench):
+    job = submit(bench)
+    assert job["spec"]["precision"]["compute"] == "fp32"
+    bf16 = {"precision": {"compute": "bf16"}}
+    pretraining = post(bench, "pretrain?preflight=false", PRETRAINING | {"precision": "bf16"})
+    for each in submit(bench, precision="bf16"), pretraining, post(bench, f"jobs/{job['id']}/clone", bf16):
+        assert (get_kernels(each), each["spec"]["precision"]["compute"]) == ((1,), "bf16")
+    on_npus = submit(bench, device="npu", precision="bf16")
+    assert get_kernels(on_npus) == (None,)
+    for refused in (
+        submit(bench, precision="bf16", kernels=0),
+        submit(bench, precision="bf16", overrides=["execution=graph"]),
+        post(bench, f"jobs/{on_npus['id']}/clone", {"resources": {"npu": 0}}),
+    ):
+        [error] = refused["errors"]
+        assert has_code(error["problem"], "precision_bf16_on_cpu")
+
+
 def test_an_unknown_version_is_refused(bench, monkeypatch):
     monkeypatch.setattr(finetune, "run_isolated", lambda spec, files, hub, *_: run_preflight(spec, files, hub, 1))
     [error] = post(bench, "finetune", REQUEST | {"kernels": 2})["errors"]

@@ -195,6 +195,16 @@ def test_a_host_of_release_0_5_0_gets_no_job_that_needs_the_cpu_kernels(params, 
 
 
 @pytest.mark.parametrize(
+    ("compute", "npu", "code"), [("bf16", 0, "bf16_node_too_old"), ("bf16", 1, ""), ("fp32", 0, "")]
+)
+def test_a_host_of_release_0_6_0_gets_no_job_in_bf16_on_cpus(compute, npu, code):
+    fields = {"execution": "blocks", "precision": {"compute": compute}, "resources": {"npu": npu}}
+    state = job(spec=spec(params={"model": "m", "data": "/d", "kernels": 1}, **fields))
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.BF16_CPU_KERNELS})})
+    assert kind_of(find_missing_support(state, seen, 1) or "") == code
+
+
+@pytest.mark.parametrize(
     ("params", "code"),
     [
         ({"model": "m", "data": "/d", "padding_free": True}, "padding_free_node_too_old"),

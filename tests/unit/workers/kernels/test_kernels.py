@@ -5,15 +5,26 @@ import multiprocessing
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from service.settings import ROOT
-from tests.support.kernel_cases import CASES, DIGESTS, check_case, draw, empty
-from workers.kernels import bindings, build
+from tests.support.kernel_cases import (
+    BF16_DIGEST,
+    CASES,
+    DIGESTS,
+    check_bf16,
+    check_case,
+    draw,
+    empty,
+    list_bf16_forms,
+    store_as,
+)
+from workers.kernels import bf16, bindings, build
 from workers.kernels.arrays import get_address
-from workers.kernels.bindings import Attention, Kernels, Rows
+from workers.kernels.bindings import Arithmetic, Attention, Kernels, Rows
 from workers.kernels.library import list_targets, load_library
 
 
@@ -29,6 +40,62 @@ def test_threads_change_no_result(name, monkeypatch):
     kernels = Kernels(load_library(), threads=3)
     assert check_case(name, kernels) == DIGESTS[name]
     assert kernels._get_pool()._threads
+
+
+@pytest.mark.parametrize("target", list_targets())
+def test_each_form_of_the_bf16_product_matches_float64_and_has_the_recorded_digest(target, monkeypatch):
+    monkeypatch.setattr(bindings, "MIN_THREAD_PRODUCTS", 1 << 16)
+    library = load_library(target)
+    for form in list_bf16_forms(library):
+        assert check_bf16(Kernels(library, 2, form)) == BF16_DIGEST, form
+
+
+def test_the_native_bf16_product_is_used_only_after_cpuid_and_an_equal_probe(monkeypatch):
+    library = load_library(list_targets()[0])
+    is_native = list_targets()[0] == "avx512" and " avx512_bf16" in Path("/proc/cpuinfo").read_text()
+    assert bf16.select_arithmetic(library) == (Arithmetic.PAIRED if is_native else Arithmetic.ROUNDED)
+
+    def add_second_terms_first(kernels, a, b, out, matmul=Kernels.matmul):
+        order = np.arange(len(b)) ^ (kernels.arithmetic == Arithmetic.PAIRED and len(b) % 2 == 0)
+        matmul(Kernels(library, 1, Arithmetic.ROUNDED), a[:, order], b[order], out)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(library, "count_terms_per_instruction", lambda: 2)
+        patch.setattr(Kernels, "matmul", add_second_terms_first)
+        assert bf16.select_arithmetic(library) == Arithmetic.ROUNDED
+    monkeypatch.setattr(library, "count_terms_per_instruction", lambda: 1)
+    monkeypatch.setattr(bf16, "run_probe", None)  # such a CPU would raise SIGILL
+    assert bf16.select_arithmetic(library) == Arithmetic.ROUNDED
+
+
+@pytest.mark.parametrize("target", list_targets())
+@pytest.mark.parametrize("rows", [1, 4], ids=["packed", "streamed"])
+def test_bf16_rounds_special_values_and_returns_one_nan(target, rows):
+    cases = {0x3F808000: 0x3F800000, 0x3F818000: 0x3F820000, 0x7F7FFFFF: 0x7F800000, 0xFF800000: 0xFF800000}
+    cases |= {0x237F8000: 0x23800000, 0x237F7FFF: 0, 0x80000001: 0, 0xBF808001: 0xBF810000}
+    cases |= dict.fromkeys((0x7F800001, 0x7FFFFFFF, 0xFFFFFFFF, 0xFFC12345), 0x7FC00000)
+    weight = np.zeros((16, 32), np.uint32)
+    weight[: len(cases), 5] = [*cases]
+    library = load_library(target)
+    for form in list_bf16_forms(library):
+        Kernels(library, 1, form).matmul(
+            np.ones((rows, 32), np.float32), weight.view(np.float32).T, out := empty(rows, 16)
+        )
+        assert out.view(np.uint32)[-1, : len(cases)].tolist() == [*cases.values()], form
+
+
+@pytest.mark.parametrize("kind", ["float32", "bfloat16"])
+def test_a_few_decoded_rows_have_the_products_of_training(kind):
+    kernels = Kernels(load_library())
+    rng = np.random.default_rng(0)
+    x = draw(rng, 40, 1184)
+    weight, _ = store_as(draw(rng, 53, 1184), kind)
+    start = draw(rng, 40, 53)
+    for adds in False, True:
+        kernels.matmul(x, weight.T, whole := start.copy(), adds=adds)
+        for rows in range(1, 18):
+            kernels.matmul(x[:rows], weight.T, few := start[:rows].copy(), adds=adds)
+            assert few.tobytes() == whole[:rows].tobytes(), rows
 
 
 def test_threads_work_after_a_fork(monkeypatch):

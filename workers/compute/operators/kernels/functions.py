@@ -82,5 +82,5 @@ def add_along(kernels: Kernels, x: Array, axis: int) -> Array:
     """Return the sums along an axis, which is kept. They are a product with ones, and have its order of additions."""
     terms = np.moveaxis(x, axis, 0)
     sums = np.empty((1, *terms.shape[1:]), np.float32)
-    kernels.matmul(np.ones((1, len(terms)), np.float32), terms.reshape(len(terms), -1), sums.reshape(1, -1))
+    kernels.in_fp32.matmul(np.ones((1, len(terms)), np.float32), terms.reshape(len(terms), -1), sums.reshape(1, -1))
     return np.moveaxis(sums, 0, axis)

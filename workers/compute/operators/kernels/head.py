@@ -97,8 +97,8 @@ class Logits(Operation):
                 self.kernels.matmul(states[chunk], table[tile].T, weights[:, tile])
             columns[self._tokens[chunk], 1] = weights[np.arange(len(weights)), self._rows[chunk]]
             self._statistics[:, chunk] = self.kernels.softmax(weights)
-            for tile in () if means is None else self._split_table(weights.T):
-                self.kernels.matmul(weights[:, tile], table[tile], means[chunk][: len(weights)], adds=tile.start > 0)
+            if means is not None:
+                self._write_means(weights, self._rows[chunk], means[chunk][: len(weights)])
         columns[self._tokens, 0] = self._statistics[0]
         has_all_weights = is_trained and len(memory) == len(hidden)
         return result, [*saved, logits] if has_all_weights else saved
@@ -117,6 +117,23 @@ class Logits(Operation):
             means = read(saved[0])[: len(targets)]
             memory[self._tokens] = means * by_logsumexp[:, None] + targets * by_target[:, None]
         return d_hidden, None
+
+    def _write_means(self, weights: Array, targets: Array, means: Array) -> None:
+        """Write the mean of the table's rows under each softmax, which it may overwrite.
+
+        The gradient subtracts the target's row from it. In bf16, that row's term therefore stays in fp32, or its
+        rounding error would exceed the whole gradient of a well-predicted token.
+        """
+        table = read(self._table)
+        target_terms = None
+        if self.kernels.arithmetic:
+            places = np.arange(len(weights)), targets
+            target_terms = weights[places][:, None] * _upcast_rows(table[targets])
+            weights[places] = 0
+        for tile in self._split_table(weights.T):
+            self.kernels.matmul(weights[:, tile], table[tile], means, adds=tile.start > 0)
+        if target_terms is not None:
+            means += target_terms
 
     def _differentiate_tiles(
         self, by_logsumexp: Array, by_target: Array, hidden: Tensor, softmax: Tensor = None

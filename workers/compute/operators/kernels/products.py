@@ -118,9 +118,10 @@ class Linear(Operation):
         return y, memory
 
     def _add_rows(self, x: Array) -> Tensor:
+        """Return a bias's gradient. It is a sum, so bf16 does not round its terms."""
         ones = np.ones((len(x), 1), np.float32)
         total = np.empty((1, x.shape[1]), np.float32)
-        self.add_row_products(ones, x, total)
+        self.add_row_products(ones, x, total, self.kernels.in_fp32)
         return copy_to_tensor(total[0])
 
     def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:

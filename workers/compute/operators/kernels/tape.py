@@ -169,21 +169,23 @@ class Operation(ABC):
         has_moved_rows = (is_own[1:] > is_own[:-1]).any()
         return rows.start + np.flatnonzero(is_own.repeat(per_token)) if has_moved_rows else rows
 
-    def add_row_products(self, left: Array, right: Array, out: Array) -> None:
+    def add_row_products(self, left: Array, right: Array, out: Array, kernels: Kernels | None = None) -> None:
         """Write leftᵀ right, for matrices with rows for all tokens."""
 
         def select(rows: slice) -> tuple[Array, Array]:
             summed = self.select_summed(rows, len(left))
             return left[summed], right[summed]
 
-        self.add_products(len(left), select, out)
+        self.add_products(len(left), select, out, kernels)
 
-    def add_products(self, count: int, select: Callable[[slice], tuple[Array, Array]], out: Array) -> None:
+    def add_products(
+        self, count: int, select: Callable[[slice], tuple[Array, Array]], out: Array, kernels: Kernels | None = None
+    ) -> None:
         """Write the sum of leftᵀ right, for the matrices that `select` returns for each micro-batch."""
 
         def write(rows: slice, total: Array, *, adds: bool = False) -> None:
             left, right = select(rows)
-            self.kernels.matmul(left.T, right, total, adds=adds)
+            (kernels or self.kernels).matmul(left.T, right, total, adds=adds)
 
         is_one_chain = self.joint and count <= self.joint.count * CHAIN  # further chains would be added one by one
         self.add_micro_batches(count, write, out, partial(write, adds=True) if is_one_chain else None)

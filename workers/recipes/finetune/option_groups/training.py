@@ -242,9 +242,9 @@ class TrainingOptions:
             "Training",
             ("CPU kernels", "CPU 内核版本"),
             (
-                f"version of Muster's kernels for fp32 on CPUs, {KERNEL_VERSION} by default; "
+                f"version of Muster's kernels for fp32 and bf16 on CPUs, {KERNEL_VERSION} by default; "
                 "0 selects MindSpore's operators, as in release 0.5.0",
-                f"在 CPU 上以 fp32 计算时所用 Muster 内核的版本，默认为 {KERNEL_VERSION}；"
+                f"在 CPU 上以 fp32 或 bf16 计算时所用 Muster 内核的版本，默认为 {KERNEL_VERSION}；"
                 "0 表示使用 MindSpore 的算子，与 0.5.0 版本相同",
             ),
             check=(lambda value: value <= KERNEL_VERSION, f"{KERNEL_VERSION}, or 0 for MindSpore's operators"),
