@@ -60,8 +60,10 @@ class Service:
 
 def environment_of(code: Path) -> dict[str, str]:
     """Return the environment that a program's job.yaml asks for; empty when it has none."""
-    chosen: dict[str, str] = read_spec(code).get("environment", {}) if (code / "job.yaml").exists() else {}
-    return chosen
+    spec = read_spec(code) if (code / "job.yaml").exists() else {}
+    # Compared releases lack that field, so all of them avoid oneDNN's reference convolution in the same way.
+    limit = {"ONEDNN_MAX_CPU_ISA": "AVX2"} if "convolutions" in spec else {}
+    return limit | dict(spec.get("environment", {}))
 
 
 @contextmanager

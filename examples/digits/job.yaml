@@ -10,5 +10,4 @@ seed: 7
 evaluate_every: 60
 checkpoint: {every_steps: 40}
 ranks: {initial: 2, min: 1, max: 4}
-# From AVX-512 on, MindSpore 2.10's oneDNN falls back to a reference convolution, 15 to 60 times slower than AVX2's.
-environment: {ONEDNN_MAX_CPU_ISA: AVX2}
+convolutions: optimized  # faster kernels on x86-64 CPUs

@@ -6,3 +6,4 @@ shards: 4
 shard_batch: 16
 epochs: 4
 ranks: {initial: 2, max: 4}
+convolutions: optimized  # faster kernels on x86-64 CPUs

@@ -11,5 +11,4 @@ params:
 shards: 2
 shard_batch: 6
 epochs: 5
-# With AVX-512, MindSpore 2.10 selects a slow reference convolution.
-environment: {ONEDNN_MAX_CPU_ISA: AVX2}
+convolutions: optimized  # faster kernels on x86-64 CPUs

@@ -27,6 +27,7 @@ RESULT_FIELDS = {
     "compress",
     "accumulation_group_size",
     "threads",
+    "convolutions",
     "environment",
     "secrets",
     "python",

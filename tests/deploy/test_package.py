@@ -27,7 +27,7 @@ with Client.of_home(__import__("pathlib").Path(sys.argv[2])) as client:
 LOADS_KERNELS = """
 from muster import bring
 build = bring("workers.kernels.build")
-print(all(map(build.is_current, build.TARGETS)), bring("workers.kernels.library").load_library()._name)
+print(all(map(build.is_current, build.ALL_TARGETS)), bring("workers.kernels.library").load_library()._name)
 """
 
 

@@ -70,8 +70,14 @@ def test_outputs_and_hooks_that_leave_the_weights_unchanged_only_cause_warnings(
     assert any(has_code(each.name, "elastic_observing_hook") for each in run.records)
 
 
-def test_convolutions_avoid_the_reference_kernel(tmp_path):
-    train_elastic(tmp_path, "--network convolving --epochs 1", environment={"ONEDNN_VERBOSE": "1"})
+@pytest.mark.parametrize("setting", ["plain", "optimized"])
+def test_convolutions_avoid_the_reference_kernel(tmp_path, setting):
+    fields = {"environment": {"ONEDNN_VERBOSE": "1"}, "convolutions": setting}
+    [report] = train_elastic(tmp_path, "--network convolving --epochs 1", **fields).reports
+    assert sum(has_code(note, "convolutions_slow") for note in report.notes) == (setting == "plain")
+    assert report.numeric_class.get("convolutions") == (None if setting == "plain" else setting)
+    instructions = report.numeric_class["instructions"]
+    assert ("ONEDNN_MAX_CPU_ISA=AVX2" in instructions) == (setting == "plain" and "avx512f" in instructions)
     lines = [line for log in tmp_path.rglob("*.log") for line in log.read_text().splitlines()]
     kernels = {line.split(",convolution,")[1].split(",")[0] for line in lines if ",convolution," in line}
     assert kernels

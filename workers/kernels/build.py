@@ -2,7 +2,7 @@
 
 `python -P workers/kernels/build.py [TARGET...]` builds the libraries that are missing or out of date. The Makefile, the
 wheel's build hook and the Dockerfile run it before Muster is installed, so it imports only the standard library. It
-also builds the file overlay's library.
+also builds the libraries of the file overlay and of the convolution hook.
 """
 
 import argparse
@@ -46,7 +46,10 @@ OVERLAY_SOURCE_FOLDER = Path(__file__).parents[1] / "overlay" / "csrc"
 OVERLAY_FLAGS = ("-O2", "-Wall", "-Werror", "-fPIC", "-fvisibility=hidden", "-g0", "-shared", "-ldl")
 OVERLAY_TARGETS = {f"overlay-{name}": ("-target", f"{name}-linux-gnu.2.17") for name in ("x86_64", "aarch64")}
 """The library of workers/overlay. It links against the oldest glibc that has both architectures."""
-ALL_TARGETS = (*TARGETS, *OVERLAY_TARGETS)
+CONVOLUTION_SOURCE_FOLDER = Path(__file__).with_name("hooks")
+CONVOLUTION_TARGET = "convolution-x86_64"
+"""The library of workers/compute/internals/convolutions.py. It does no arithmetic, and is built like the overlay's."""
+ALL_TARGETS = (*TARGETS, *OVERLAY_TARGETS, CONVOLUTION_TARGET)
 
 
 def list_sources(folder: Path | None = None) -> list[Path]:
@@ -58,6 +61,8 @@ def _describe_target(target: str) -> tuple[Path, tuple[tuple[str, ...], ...]]:
     """Return a target's source folder, and its groups of options."""
     if target in OVERLAY_TARGETS:
         return OVERLAY_SOURCE_FOLDER, (OVERLAY_FLAGS, OVERLAY_TARGETS[target])
+    if target == CONVOLUTION_TARGET:
+        return CONVOLUTION_SOURCE_FOLDER, (OVERLAY_FLAGS, OVERLAY_TARGETS["overlay-x86_64"])
     return SOURCE_FOLDER, (FLAGS, LINK_FLAGS, TARGETS[target])
 
 

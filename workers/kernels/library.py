@@ -49,8 +49,12 @@ def select_target(target: str | None = None) -> str:
 
 @functools.cache
 def load_library(target: str | None = None) -> ctypes.CDLL:
-    """Load the library of `select_target(target)`. Raise UnfitNode if it is missing, out of date or not loadable."""
-    target = select_target(target)
+    """Load the library of `select_target(target)`. See open_library."""
+    return open_library(select_target(target))
+
+
+def open_library(target: str) -> ctypes.CDLL:
+    """Load any library of build.py. Raise UnfitNode if it is missing, out of date or not loadable."""
     path = build.locate_library(target)
     try:
         if not build.is_current(target):

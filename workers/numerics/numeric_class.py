@@ -6,11 +6,25 @@ from workers.common.wire.protocol import THREAD_POOL
 
 CPU_KERNELS = "cpu_kernels"
 """An optional entry: the version of Muster's CPU kernels with which the job computes."""
-CPU_KEYS = frozenset({"device", "instructions", "numpy_dispatch", "cores", "threads", THREAD_POOL, "kernels"})
+CONVOLUTION_KERNELS = "convolutions"
+"""An optional entry: with `convolutions: optimized` on a CPU, that value, or `plain` after a fallback."""
+CPU_KEYS = frozenset(
+    {"device", "instructions", "numpy_dispatch", "cores", "threads", THREAD_POOL, "kernels", CONVOLUTION_KERNELS}
+)
 """The entries that describe the CPU and its threads. `kernels` says on which thread MindSpore's kernels run."""
 ANY_CPU = {"device": "CPU of any model", THREAD_POOL: "any"}
 """Replaces CPU_KEYS. Classes are compared by their common keys, and one without THREAD_POOL counts as an old job's."""
-PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann", CPU_KERNELS
+PLATFORM_KEYS = (
+    "mindspore",
+    "numpy",
+    "device",
+    "instructions",
+    "numpy_dispatch",
+    "cores",
+    "cann",
+    CPU_KERNELS,
+    CONVOLUTION_KERNELS,
+)
 """The entries that depend on the machine or its libraries rather than the program."""
 SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode", "threads", CPU_KERNELS})
 """All other entries describe the hardware. Library versions can change more than rounding, such as the sample order."""

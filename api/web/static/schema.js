@@ -13,7 +13,7 @@ const GROUPS = {
   params: ["params"],
   training: ["seed", "shuffle", "execution", "precision", "conformance"],
   layout: ["layout", "redundancy", "transport", "compress", "recompute", "accumulation_group_size"],
-  resources: ["resources", "threads", "python", "environment", "secrets", "data"],
+  resources: ["resources", "threads", "convolutions", "python", "environment", "secrets", "data"],
   scheduling: ["priority", "max_runtime", "placement", "determinism"],
   saving: ["checkpoint", "resume", "evaluate_every", "eval_on_start", "keep_best", "early_stopping"],
   growth: ["scaling", "balance"],

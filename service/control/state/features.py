@@ -92,7 +92,13 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
     if job.desired_divisor > 1:
         yield Feature.RUNGS, Reason.of("rungs_node_too_old")
     yield from _list_required_at_startup(job)
+    yield from _list_required_kernels(spec)
     yield from _list_required_by_recipe(spec)
+
+
+def _list_required_kernels(spec: JobSpec) -> Iterator[tuple[Feature, Reason]]:
+    if spec.convolutions != "plain":
+        yield Feature.CONVOLUTIONS, Reason.of("argument_node_too_old", name="convolutions")
 
 
 def _list_required_by_recipe(spec: JobSpec) -> Iterator[tuple[Feature, Reason]]:

@@ -30,7 +30,7 @@ def test_plain_mindspore_agrees_over_twenty_steps(tmp_path: Path) -> None:
     target = tmp_path / "reference.npz"
     script = ROOT / "tests/numerics/programs/reference.py"
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    environment |= {"GLOG_v": "3"} | read_spec(DIGITS)["environment"]
+    environment |= {"GLOG_v": "3", "ONEDNN_MAX_CPU_ISA": "AVX2"}  # avoids the slow reference convolution
     subprocess.run([sys.executable, "-P", str(script), str(target)], check=True, cwd=tmp_path, env=environment)
     plain = {"dropout": 0.0, "momentum": 0.02}
     train_wrapped(DIGITS, 1, tmp_path / "ours", wrap=plain, epochs=None, steps=20)

@@ -15,6 +15,8 @@ pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 IDENTICAL = ("2.9.0", "2.10.0")
 """The versions documented to produce the same weights as the default environment."""
 SHORT = {"epochs": None, "steps": 40}
+PLAIN = {"convolutions": "plain", "environment": {"ONEDNN_MAX_CPU_ISA": "AVX2"}}
+"""What the example falls back to on a release that the convolution hook does not support."""
 
 
 @pytest.mark.parametrize("version", TESTED)
@@ -25,4 +27,5 @@ def test_a_version_trains_on_two_ranks(version, tmp_path):
     result = run_local(read_spec(DIGITS) | SHORT, DIGITS, 2, code, servers=servers).result
     assert result.steps == SHORT["steps"]
     if version in IDENTICAL:
-        assert result.weights_sha256 == train(DIGITS, 1, tmp_path / "default", **SHORT).result.weights_sha256
+        spec = SHORT if version.startswith("2.10.") else SHORT | PLAIN
+        assert result.weights_sha256 == train(DIGITS, 1, tmp_path / "default", **spec).result.weights_sha256

@@ -16,6 +16,7 @@ from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.internals import (
     adam_kernel,
     branch_threads,
+    convolutions,
     guards,
     linking,
     matmul_kernel,
@@ -60,6 +61,7 @@ def test_no_hook_or_probe_calls_into_an_unknown_release(monkeypatch):
     forbid_native_access(monkeypatch)
     assert adam_kernel.load_kernel() is None
     assert not matmul_kernel.probe_primitive()
+    assert not convolutions.install_hook.__wrapped__()
     assert not scalar_leak.patch_scalar_leak()
     assert not memory_pool.align_pool()
     assert memory_pool.read_pool(memory_pool.RESERVED) == 0

@@ -436,6 +436,7 @@ PROGRAM_ONLY_FIELDS = (
     "shards",
     "shard_batch",
     "accumulation_group_size",
+    "convolutions",
     "balance",
     "pace_ms",
     "execution",
@@ -448,7 +449,7 @@ PROGRAM_ONLY_FIELDS = (
     "shuffle",
 )
 """Features that require Muster to run the training loop."""
-ELASTIC_FIELDS = ("seed", "shards", "redundancy", "balance", "pace_ms", "audit")
+ELASTIC_FIELDS = ("seed", "shards", "redundancy", "balance", "pace_ms", "audit", "convolutions")
 """Those of the above that an elastic script accepts."""
 
 
@@ -549,6 +550,10 @@ class JobFields(Section):
     """Acceptable device types and node labels."""
     threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Threads per rank for matmuls and convolutions; programs use at most 4. The weights depend on this value."""
+    convolutions: protocol.Convolutions = "plain"
+    """Convolution kernels on x86-64 CPUs. optimized lets oneDNN choose the memory formats, which is faster, and needs
+    MindSpore 2.10. The weights depend on this value.
+    """
     python: Text | None = None
     """Python environment of the ranks: an interpreter path that exists on every node, such as /opt/envs/ms/bin/python,
     or a `requirements.txt` in the code folder, which each node installs once. Default: Muster's own environment.

@@ -50,6 +50,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         pace_seconds=spec.pace_ms / 1000,
         patience=spec.limits.step,
         threads=spec.threads,
+        convolutions=spec.convolutions,
         cpu=spec.resources.cpu,
         npu=spec.resources.npu,
         environment=spec.environment,

@@ -61,6 +61,8 @@ class Feature(StrEnum):
     STACKED_EXPERTS = "stacked_experts"
     """The recipe's `params.stack_experts`, which a model without experts does not need."""
     ELASTIC_SCRIPTS = "elastic_scripts"
+    CONVOLUTIONS = "convolutions"
+    """`convolutions: optimized`."""
     ACCUMULATION_GROUPS = "accumulation_groups"
     BF16_CPU_KERNELS = "bf16_cpu_kernels"
 

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, Tensor
 
 from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
+from workers.compute.device.convolutions import has_convolution_layers, select_convolutions
 from workers.compute.device.cpu import avoid_reference_convolution
 from workers.compute.device.runtime import choose_device, is_cpu_target, is_graph_mode, set_graph_mode
 from workers.compute.elastic.callbacks import CallbackLoop, refuse_callbacks
@@ -40,7 +41,6 @@ from workers.program import Program
 HISTORY = "muster_history"
 """A ring buffer in the training state with the cell's outputs, from which callbacks catch up after a failure."""
 HISTORY_STEPS = 2048
-CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Conv1dTranspose, nn.Conv2dTranspose, nn.Conv3dTranspose
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,13 +59,14 @@ class AdoptedScript:
 def adopt_script(work: Work) -> AdoptedScript:
     """Make the script the program that `call_build` returns in this process. Raises ProgramError if it is refused."""
     choose_device(work.threads, kind=work.device, pins_threads=not work.legacy_numerics)
+    select_convolutions(work)
     adopt = prepare_adoption(work)
     last_worker = LastWorker(work, _run_to_training)
     workspace, thread, world, call = _run_to_training(work, is_reference=False)
     refuse_callbacks(call)
     training = TrainingObjects(call)
     cell = get_train_network(call.model).set_train()
-    if is_cpu_target() and any(isinstance(each, CONVOLUTIONS) for _, each in cell.cells_and_names()):
+    if is_cpu_target() and work.convolutions == "plain" and has_convolution_layers(cell):
         avoid_reference_convolution()
     cell.init_parameters_data()
     splitter = CellSplitter(thread, cell, work.shards, call.where)

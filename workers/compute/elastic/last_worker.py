@@ -19,6 +19,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.protocol import Work
+from workers.compute.device.convolutions import select_convolutions
 from workers.compute.device.runtime import choose_device
 from workers.compute.elastic.interception import TrainCall
 from workers.compute.loading.context import prepare_adoption
@@ -78,6 +79,7 @@ def _answer_request() -> None:
     run, work = pickle.load(sys.stdin.buffer)
     original = pickle.load(sys.stdin.buffer)
     choose_device(1)
+    select_convolutions(work)  # the script may compute its data with convolutions
     prepare_adoption(work)
     found: WorkerSummary | str
     try:

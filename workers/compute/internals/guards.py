@@ -38,6 +38,8 @@ SCALAR_LEAK = Guard(("2.10.0",))
 """In this release, the redirected method is called only on new addresses, so no custom deleter is overwritten."""
 MATMUL_KERNEL = Guard(("2.10.*",), ("x86_64",))
 """The builds whose `ops.MatMul` has the primitive's bits. The library's name fixes the version of its C interface."""
+CONVOLUTIONS = Guard(("2.10.*",), ("x86_64",))
+"""The builds with oneDNN 3 whose operators only create, run and destroy a primitive, and never ask for its formats."""
 ADAM_KERNEL = Guard(TESTED)
 """Exact releases, because the routine is private, and a C symbol does not encode its parameters."""
 SEEDED_KERNELS = Guard(("2.10.0",))

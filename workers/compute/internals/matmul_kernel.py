@@ -78,7 +78,7 @@ class Primitive:
     """The kernel for one problem and one type of the right operand. Raises NotImplementedError if there is none."""
 
     def __init__(self, problem: Problem, right_type: int) -> None:
-        self._runtime = _start_runtime()
+        self._runtime = start_runtime()
         self._lock = threading.Lock()
         self._layouts = [(problem.left, 4), (problem.right, ITEM_SIZES[right_type]), (problem.result, 4)]
         library = self._runtime.library
@@ -98,7 +98,9 @@ class Primitive:
     def read_implementation(self) -> bytes:
         """Return the name of the kernel that oneDNN has selected."""
         name = ctypes.c_char_p()
-        _check(self._runtime.library.dnnl_primitive_desc_query(self._plan, QUERY_IMPLEMENTATION, 0, ctypes.byref(name)))
+        check_status(
+            self._runtime.library.dnnl_primitive_desc_query(self._plan, QUERY_IMPLEMENTATION, 0, ctypes.byref(name))
+        )
         return name.value or b""
 
     def run(self, left: Array, right: Array, out: Array) -> None:
@@ -110,8 +112,10 @@ class Primitive:
         library = self._runtime.library
         with self._lock:
             for memory, array in zip(self._memories, arrays, strict=True):
-                _check(library.dnnl_memory_set_data_handle(memory, Handle(array.ctypes.data)))
-            _check(library.dnnl_primitive_execute(self._kernel, self._runtime.stream, len(arrays), self._arguments))
+                check_status(library.dnnl_memory_set_data_handle(memory, Handle(array.ctypes.data)))
+            check_status(
+                library.dnnl_primitive_execute(self._kernel, self._runtime.stream, len(arrays), self._arguments)
+            )
 
     def _describe(self, shape: tuple[int, ...], is_transposed: bool, dtype: int) -> Handle:
         order = -1 if is_transposed else 1
@@ -120,7 +124,7 @@ class Primitive:
 
     def _own(self, kind: str, constructor: str, *arguments: Any) -> Handle:
         """Create an object of the library that lives as long as this one."""
-        handle = _create(self._runtime.library, constructor, *arguments)
+        handle = create_handle(self._runtime.library, constructor, *arguments)
         weakref.finalize(self, getattr(self._runtime.library, f"dnnl_{kind}_destroy"), handle).atexit = False
         return handle
 
@@ -187,23 +191,26 @@ def _find_library() -> Path | None:
 
 
 @cache
-def _start_runtime() -> Runtime:
+def start_runtime() -> Runtime:
+    """Load oneDNN, and create the objects that its primitives share."""
     library = ctypes.CDLL(str(_find_library()))
     library.dnnl_primitive_desc_query_md.restype = Handle
     library.dnnl_memory_desc_get_size.restype = ctypes.c_size_t
-    engine = _create(library, "engine_create", CPU_ENGINE, ctypes.c_size_t(0))
-    attributes = _create(library, "primitive_attr_create")
-    _check(library.dnnl_primitive_attr_set_scratchpad_mode(attributes, USER_SCRATCHPAD))
-    return Runtime(library, engine, _create(library, "stream_create", engine, IN_ORDER_STREAM), attributes)
+    engine = create_handle(library, "engine_create", CPU_ENGINE, ctypes.c_size_t(0))
+    attributes = create_handle(library, "primitive_attr_create")
+    check_status(library.dnnl_primitive_attr_set_scratchpad_mode(attributes, USER_SCRATCHPAD))
+    return Runtime(library, engine, create_handle(library, "stream_create", engine, IN_ORDER_STREAM), attributes)
 
 
-def _create(library: ctypes.CDLL, constructor: str, *arguments: Any) -> Handle:
+def create_handle(library: ctypes.CDLL, constructor: str, *arguments: Any) -> Handle:
+    """Call one of oneDNN's constructors, which is named without its prefix."""
     handle = Handle()
-    _check(getattr(library, f"dnnl_{constructor}")(ctypes.byref(handle), *arguments))
+    check_status(getattr(library, f"dnnl_{constructor}")(ctypes.byref(handle), *arguments))
     return handle
 
 
-def _check(status: int) -> None:
+def check_status(status: int) -> None:
+    """Raise the exception for a status of oneDNN, unless it is success."""
     if status:
         errors = {1: MemoryError, 3: NotImplementedError}
         raise errors.get(status, RuntimeError)(f"oneDNN returned status {status}")

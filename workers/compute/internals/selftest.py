@@ -30,7 +30,7 @@ class Feature:
     probes: Mapping[str, str] = field(default_factory=dict)
     """By interface, a `module:function` and its arguments. It returns whether the interface behaves."""
     is_required: bool = True
-    """False if jobs run without it, with the same results."""
+    """False if jobs run without it, with the same results or in another numeric class."""
 
 
 FEATURES = (
@@ -265,6 +265,15 @@ FEATURES = (
         probes={
             "libdnnl: the matmul primitive in an audited release": (
                 "workers.compute.internals.matmul_kernel:probe_primitive"
+            )
+        },
+        is_required=False,
+    ),
+    Feature(
+        "`convolutions: optimized`",
+        probes={
+            "libmindspore_ops_cpu: oneDNN's primitives in an audited release": (
+                "workers.compute.internals.convolutions:install_hook"
             )
         },
         is_required=False,

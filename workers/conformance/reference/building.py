@@ -9,6 +9,7 @@ import mindspore as ms
 import mindspore.dataset as ds
 from mindspore import nn
 
+from workers.compute.device.cpu import avoid_reference_convolution
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
 from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.loading.context import call_build
@@ -42,6 +43,8 @@ class PlainSum(nn.Cell):  # type: ignore[misc]
 
 def build_program(request: ReferenceRequest) -> tuple[Program, RankHooks]:
     """Configure MindSpore for the rest of the process, and call `build`."""
+    if request.work.convolutions == "optimized":  # the reference has to check that hook, so it cannot share it
+        avoid_reference_convolution()
     mode = _configure_mindspore(is_graph=request.method == "graph")
     # The job's own initialization, because `build` may derive constants and samples from the global generators.
     call = partial(call_build, request.work, PlainSum, is_reference=True)

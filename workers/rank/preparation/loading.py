@@ -17,6 +17,7 @@ from workers.common.wire.protocol import Work
 from workers.compute.cells.chain import find_noted_repeat
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.probe import numeric_class
+from workers.compute.device.convolutions import describe_convolutions, select_convolutions
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import (
     choose_device,
@@ -125,6 +126,7 @@ class Prepared:
 def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     """Configure MindSpore, and call the user's `build`."""
     device = choose_device(work.threads, kind=work.device, pins_threads=not work.legacy_numerics)
+    device = {**device, **select_convolutions(work)}
     is_on_cpu = is_cpu_target()
     may_run_inline = work.execution != "graph" and work.threads == 1 and is_on_cpu
     if may_run_inline:
@@ -155,6 +157,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         notes += describe_unused_tensors(program, metadata)
     if is_on_cpu and not work.legacy_numerics:
         notes += describe_thread_limit(work.threads)
+    notes += describe_convolutions(work, get_root_cells(program))
     if is_on_cpu and work.device != "cpu":
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
     feed = Feed(program.dataset, program, work.seed)

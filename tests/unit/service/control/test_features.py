@@ -56,6 +56,7 @@ def test_a_host_is_refused_only_for_a_feature_that_its_release_lacks(fields, rel
         ({"epochs": 1.5, "steps": None}, "epochs_node_too_old"),
         ({"shuffle": False}, "shuffle_node_too_old"),
         ({"shards": 64, "accumulation_group_size": 2}, "argument_node_too_old"),
+        ({"convolutions": "optimized"}, "argument_node_too_old"),
     ],
 )
 def test_a_host_of_release_0_2_0_is_refused_for_later_fields(fields, code):
