@@ -83,6 +83,14 @@ TRAINING_ROWS = (
         limit=Ratio(3),
     ),
     Row(
+        name="resnet",
+        title="ResNet-18, step on one core",
+        unit="s",
+        measurement="resnet",
+        goal=Ratio(1),
+        limit=Ratio(1.25),
+    ),
+    Row(
         name="npu-host",
         title="Emulated NPU, layer host time",
         unit="ms",
