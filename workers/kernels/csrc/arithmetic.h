@@ -84,7 +84,11 @@ INLINE float find_maximum(const float *x, long n) {
         load_lanes(&values, x + i, n - i, -__builtin_inff());
         tops = __builtin_elementwise_max(tops, values);
     }
-    return __builtin_reduce_max(tops);
+    /* __builtin_reduce_max would compare the lanes one by one. */
+    __auto_type eight = __builtin_elementwise_max(tops.lo, tops.hi);
+    __auto_type four = __builtin_elementwise_max(eight.lo, eight.hi);
+    __auto_type two = __builtin_elementwise_max(four.lo, four.hi);
+    return __builtin_elementwise_max(two.x, two.y);
 }
 
 /* Return exp(x) for x <= 88, as 2^n exp(r) with |r| <= log(2) / 2. A NaN stays a NaN. */

@@ -37,6 +37,8 @@
 /* The terms of one iteration. Longer loops are slower if another thread shares the core's instruction cache. */
 #define GROUP (48 / (TILE_ROWS * TILE_VECTORS))
 #define ROLLED _Pragma("clang loop unroll(disable)")
+/* The vectorizer would read a null `selected` with masked loads, each of which takes hundreds of cycles. */
+#define SCALAR _Pragma("clang loop vectorize(disable)")
 /* A tile's rows of a are packed as a strip, with this many floats per term. Small offsets give short instructions. */
 #define STRIP 8
 /* The floats between the strips. The addition spreads them over the cache's sets. */
@@ -206,7 +208,7 @@ INLINE long count_whole_strips(Matrix a, const long *selected, const long *tops,
 
 /* Write the offsets of the rows from `bounds[0]` to `bounds[1]`. */
 INLINE void list_offsets(long *offsets, Matrix a, const long *selected, const long *bounds) {
-    for (long row = bounds[0]; row < bounds[1]; row++)
+    SCALAR for (long row = bounds[0]; row < bounds[1]; row++)
         offsets[row - bounds[0]] = (selected ? selected[row] : row) * a.row_stride;
 }
 
@@ -382,7 +384,8 @@ static void multiply_rows(Scratch *scratch, const long *selected, long m, long n
     const long height = blocks ? ((m + blocks - 1) / blocks + TILE_ROWS - 1) / TILE_ROWS * TILE_ROWS : 0;
     for (long top = 0; top < m; top += height) {
         const long rows = MIN(height, m - top);
-        for (long i = 0; i < rows; i++) scratch->row_offsets[i] = (selected ? selected[top + i] : top + i) * stride;
+        SCALAR for (long i = 0; i < rows; i++)
+            scratch->row_offsets[i] = (selected ? selected[top + i] : top + i) * stride;
         const long tiles = (rows + TILE_ROWS - 1) / TILE_ROWS;
         /* The rows are divided evenly, because a short tile could not hide the latency of its additions. */
         for (long i = 0; i <= tiles; i++) scratch->tops[i] = rows / tiles * i + MAX(0, i - tiles + rows % tiles);
