@@ -102,10 +102,10 @@ def preview_job(params: Json, *options: str) -> Json:
     return found
 
 
-def choose_spec(params: Json, batch_size: int, steps: int, ranks: int = 1) -> Json:
+def choose_spec(params: Json, batch_size: int, steps: int, ranks: int = 1, *further: str) -> Json:
     """Return the spec of a job that reads its records in order."""
     options = f"--global-batch-size={batch_size}", f"--steps={steps}", f"--ranks={ranks}", "--set=shuffle=false"
-    return dict(preview_job(params, *options)["spec"])
+    return dict(preview_job(params, *options, *further)["spec"])
 
 
 def read_peak_bytes(pid: int) -> int:

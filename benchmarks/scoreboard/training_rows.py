@@ -36,6 +36,22 @@ TRAINING_ROWS = (
         limit=Ratio(1.35),
     ),
     Row(
+        name="lora-step-bf16",
+        title="SmolLM2 LoRA step in bf16",
+        unit="s",
+        measurement="steps",
+        goal=Ratio(0.8),
+        limit=Ratio(1.1),
+    ),
+    Row(
+        name="full-step-bf16",
+        title="SmolLM2 full step in bf16",
+        unit="s",
+        measurement="steps",
+        goal=Ratio(0.9),
+        limit=Ratio(1.15),
+    ),
+    Row(
         name="startup",
         title="SmolLM2, submit to first step",
         unit="s",
