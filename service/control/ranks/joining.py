@@ -3,8 +3,8 @@
 A joining rank starts while the others train, and is admitted once it is ready and numerically compatible. It is
 terminated if it times out or is no longer needed.
 
-A replacement starts one second after training continues. It runs at low priority to protect the survivors, for at most
-five seconds to avoid starvation.
+A replacement starts 0.2 seconds after the survivors' regroup is planned. It runs at low priority to protect them, for
+at most five seconds to avoid starvation.
 """
 
 from collections.abc import Iterable
@@ -34,8 +34,8 @@ from service.control.state.replicas import assign_mesh_positions
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 
-REGROUP_COOLDOWN = timedelta(seconds=1)
-"""Cooldown between a regroup and the next launch. A starting rank occupies a core that the others need."""
+REGROUP_COOLDOWN = timedelta(seconds=0.2)
+"""Cooldown between a regroup's plan and the next launch. A starting rank occupies a core that the regroup needs."""
 MAX_WAIT_FOR_JOIN = timedelta(seconds=30)
 """Timeout for a ready rank to act on a plan. After it, the rank is presumed stopped or unreachable."""
 
@@ -158,10 +158,8 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
 def _earliest_launch(draft: Draft) -> datetime:
     """Return the earliest launch time allowed by the failure backoff and the regroup cooldown."""
     times = [draft.job.not_before if draft.job.is_in_backoff(draft.now) else None]
-    if draft.next is not None:
-        times.append(draft.next.planned_at + REGROUP_COOLDOWN)
-    elif draft.live.is_in_place and draft.live.live_at is not None:
-        times.append(draft.live.live_at + REGROUP_COOLDOWN)
+    if draft.next is not None or draft.live.is_in_place:
+        times.append((draft.next or draft.live).planned_at + REGROUP_COOLDOWN)
     return max((when for when in times if when is not None), default=draft.now)
 
 

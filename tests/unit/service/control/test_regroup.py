@@ -220,7 +220,7 @@ def test_the_largest_connected_set_is_taken(cuts: tuple[tuple[int, int], ...], f
 
 def test_replacement_launches_after_its_backoff_during_training() -> None:
     entered = again(lost_one(), trains(1, 3, generation=2, entered=8), now=at(1.1))
-    assert entered.requeue_time == at(2.1), "not while the survivors find their pace"
+    assert entered.requeue_time == at(1.2), "0.2 s after the survivors' plan"
     joining = again(entered, trains(1, 3, generation=2), now=at(2.2), offer=Offer(("b",), "x"))
     newcomer = joining.hosts[-1]
     assert (newcomer.number, newcomer.node, newcomer.wanted_at) == (4, "b", at(2.2))
@@ -279,9 +279,10 @@ def test_evicted_rank_leaves_immediately_if_enough_remain() -> None:
     assert (leaving.next.hosts, leaving.next.leaving) == ((1, 3), (2,))
     assert leaving.next.why == Reason.of("leaves", rank=1, why=Reason.of("operator_asks"))
     seen = trains(1, 3, generation=2, entered=8) | {2: report(2, "stopped", generation=2)}
-    gone = again(leaving, seen, now=at(4), offer=Offer(("b",), "x"))
+    assert leaving.next.planned_at == at(1)
+    gone = again(leaving, seen, now=at(1.1), offer=Offer(("b",), "x"))
     assert states(gone) == {1: "WANTED", 2: "DOOMED", 3: "WANTED"}
-    joining = again(gone, seen, now=at(6), offer=Offer(("b",), "x"))
+    joining = again(gone, seen, now=at(1.2), offer=Offer(("b",), "x"))
     assert states(joining)[4] == "WANTED"
 
 
