@@ -1,6 +1,7 @@
-"""The time from a deadlock in a rank's dataset to the survivor's next step, with steps of 9 s and default timeouts.
+"""The delay of a deadlock: the time from a deadlock in a dataset to the survivor's next step, minus a normal step.
 
-The deadlock is in the job's last step. Both releases' jobs must end with the weights of an undisturbed job.
+Steps take 9 s, and the timeouts are the defaults. As for a kill, the normal step is the survivor's after the regroup.
+Both releases' jobs must end with the weights of an undisturbed job.
 """
 
 from contextlib import ExitStack
@@ -10,6 +11,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.scoreboard.elasticity.jobs import (
     Job,
     Services,
+    StepTimes,
     create_result,
     record_steps,
     run_job,
@@ -21,8 +23,11 @@ from service.settings import ROOT
 PROGRAM = ROOT / "benchmarks" / "programs" / "deadlock"
 RANKS = 2
 PACE_MS = 9000
-STEPS = 6
+HUNG_STEP = 6
 """The early timeout applies once four steps have been measured."""
+STEPS = HUNG_STEP + 1
+NO_REPLACEMENT = {"HANG": {"initial": 600, "most": 600}}
+"""The survivor computes the last step alone, which shows its normal step time."""
 POLL_SECONDS = 0.02
 
 
@@ -30,10 +35,10 @@ def measure_deadlock(services: Services) -> Result:
     """Let the last rank of each release's job deadlock. Both jobs wait for their timeouts at the same time."""
     with ExitStack() as stack:
         folder = stack.enter_context(TemporaryDirectory())
-        params = {"folder": folder, "sample": STEPS * RANKS - 1}
+        params = {"folder": folder, "sample": HUNG_STEP * RANKS - 1}
         spec: Json = {"params": params, "shards": RANKS, "shard_batch": 1, "steps": STEPS, "shuffle": False}
         undisturbed = stack.enter_context(run_job(services[THIS_TREE], PROGRAM, **spec))
-        spec |= {"ranks": {"initial": RANKS, "min": 1, "max": RANKS}, "pace_ms": PACE_MS}
+        spec |= {"ranks": {"initial": RANKS, "min": 1, "max": RANKS}, "pace_ms": PACE_MS, "backoff": NO_REPLACEMENT}
         jobs = {}
         markers = {}
         times = {}
@@ -45,8 +50,13 @@ def measure_deadlock(services: Services) -> Result:
         for name, job in jobs.items():
             if wrong := check_job(name, job, expected):
                 return Result("deadlock", wrong=wrong)
-        delays = {name: [times[name][STEPS] - float(markers[name].read_text())] for name in jobs}
+        delays = {name: [compute_delay(times[name], float(markers[name].read_text()))] for name in jobs}
     return create_result("deadlock", delays, "")
+
+
+def compute_delay(times: StepTimes, deadlocked: float) -> float:
+    """Return the seconds from the Unix time of the deadlock to the end of its step, minus the following step."""
+    return times[HUNG_STEP] - deadlocked - (times[STEPS] - times[HUNG_STEP])
 
 
 def mark_last_rank(job: Job, folder: str) -> Path:

@@ -1,7 +1,7 @@
 """Goodput: the throughput of a job that loses one of four ranks every 15 s, relative to its undisturbed throughput.
 
 It includes the time on three ranks while a replacement starts. Both releases train the paced digits model at the same
-time, and their kills alternate.
+time, and their kills alternate. Eight kills show whether the backoff grows.
 """
 
 import time
@@ -24,7 +24,7 @@ from benchmarks.scoreboard.model import Result
 from benchmarks.service import DIGITS, Json
 
 RANKS = 4
-KILLS = 3
+KILLS = 8
 KILL_INTERVAL_SECONDS = 15.0
 UNDISTURBED_SECONDS = 5.0
 POLL_SECONDS = 0.01

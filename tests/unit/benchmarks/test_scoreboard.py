@@ -16,6 +16,7 @@ from benchmarks.origin import Origin
 from benchmarks.repeats import alternate, alternate_until_stable, estimate_uncertainty
 from benchmarks.scoreboard import elasticity, record, runner
 from benchmarks.scoreboard.cells import Cells, format_cells
+from benchmarks.scoreboard.elasticity.deadlock import HUNG_STEP, compute_delay
 from benchmarks.scoreboard.elasticity.goodput import KILL_INTERVAL_SECONDS, KILLS, compute_goodput
 from benchmarks.scoreboard.elasticity.jobs import find_divergence
 from benchmarks.scoreboard.elasticity.kill import split_delay
@@ -212,6 +213,11 @@ def test_a_kills_delay_ends_with_the_new_generations_first_step():
     times = {6: 9.95, 7: 10.01, 8: 10.5, 9: 10.6, 10: 10.7, 11: 11.5, 12: 11.6}
     generation = {"from_step": 7, "planned_at": "1970-01-01T00:00:10.25Z", "seconds": {"form": 0.01, "copy": 0.02}}
     assert list(split_delay(10.0, times, generation).values()) == pytest.approx([0.4, 0.25, 0.03, 0.12, 0.1])
+
+
+def test_a_deadlock_subtracts_the_normal_step_of_the_survivor():
+    times = {HUNG_STEP - 1: 100.0, HUNG_STEP: 190.5, HUNG_STEP + 1: 208.5}
+    assert compute_delay(times, deadlocked=100.0) == pytest.approx(72.5)
 
 
 def test_goodput_counts_a_stall_that_outlasts_the_run():
