@@ -233,8 +233,9 @@ class RankHost(Host):
             self._rank.standby_clock = StartupClock(time.monotonic(), self._work.patience)
             send_frame(self._rank.process.channel, encode(request))
         elif request.layout is not None:
+            memory = msgspec.structs.replace(self._work.memory, is_admitted=False)  # no rank has tried this layout
             work = msgspec.structs.replace(
-                self._work, layout=request.layout, mesh_position=request.mesh_position, is_newcomer=True
+                self._work, layout=request.layout, mesh_position=request.mesh_position, is_newcomer=True, memory=memory
             )
             threading.Thread(target=self._run_standby, args=(work,), name="standby", daemon=True).start()
 

@@ -58,6 +58,19 @@ def test_trials_give_only_true_warnings_and_change_no_result(execution, tmp_path
     assert found["sum dropout"]["results"] == found["sum dropout joining"]["results"]
 
 
+def test_a_joining_rank_defers_only_an_evaluation_that_changes_no_result(tmp_path):
+    joining = [f"{trait} evaluated joining" for trait in ("plain", "cached", "noisy", "loss", "periodic", "standby")]
+    first = ["plain evaluated", "cached evaluated"]
+    run_module("tests.numerics.programs.startup_trials", "graph", *joining, *first, folder=tmp_path)
+    found = json.loads((tmp_path / "found.json").read_text())
+    work = {case: each["work"] for case, each in found.items()}
+    assert [case for case, each in work.items() if each["is_deferred"]] == ["plain evaluated joining"]
+    assert work["plain evaluated joining"] == {"is_deferred": True, "passes": 2, "evaluations": 2}, "one is discarded"
+    assert work["standby evaluated joining"] == {"is_deferred": False, "passes": 3, "evaluations": 1}
+    for case in first:
+        assert found[f"{case} joining"]["results"] == found[case]["results"]
+
+
 def test_a_rank_hides_its_arguments_and_its_package_and_writes_no_compiler_cache(tmp_path):
     code = tmp_path / "code"
     code.mkdir()

@@ -6,6 +6,7 @@ from mindspore import nn, ops
 
 POINTS = np.linspace(-1, 1, 16, dtype=np.float32).reshape(8, 2)
 ONE_HOT = np.eye(2, dtype=np.float32)[[0, 1, 1, 0, 1, 0, 0, 0]]
+SCALES = []
 
 
 class Residual(nn.Cell):
@@ -63,6 +64,48 @@ class Counted(Residual):
         return ((self.layer(x) - y) ** 2).sum(), y.sum()
 
 
+class Scored(nn.Cell):
+    """Only the evaluation reads `offset`."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.SequentialCell(nn.Dense(2, 2), nn.BatchNorm1d(2))
+        self.offset = ms.Parameter(np.full(2, 0.5, np.float32), requires_grad=False)
+
+    def construct(self, x):
+        return self.layer(x) if self.training else self.layer(x) + self.offset
+
+
+class Cached(Scored):
+    """The graph that is compiled first decides the scale of both."""
+
+    def construct(self, x):
+        return self.layer(x) * choose_scale(self.training)
+
+
+@ops.constexpr(reuse_result=False)
+def choose_scale(is_training):
+    SCALES.append(2.0 if is_training else 3.0)
+    return SCALES[0]
+
+
+class Noisy(Scored):
+    def construct(self, x):
+        return self.layer(x) if self.training else self.layer(x) + np.random.rand()
+
+
+def sum_errors(outputs, labels):
+    return ((outputs - labels) ** 2).sum()
+
+
+def build_evaluated(ctx, traits):
+    SCALES.clear()
+    data = POINTS, ONE_HOT
+    evaluation = ctx.Evaluation(data) if "loss" in traits else ctx.Evaluation(data, ("error",), sum_errors)
+    network = {"cached": Cached, "noisy": Noisy}.get(traits[0], Scored)()
+    return ctx.Program(network, lambda parameters: nn.SGD(parameters, 0.01), data, nn.MSELoss(), evaluate=evaluation)
+
+
 def drop_duplicates(items):
     return tuple(map(np.stack, zip(*{x.tobytes(): (x, y) for x, y in items}.values())))
 
@@ -75,6 +118,8 @@ def mix(items):
 
 def build(ctx):
     traits = ctx.params["case"].split()
+    if "evaluated" in traits:
+        return build_evaluated(ctx, traits)
     kinds = {"validating": Validating, "positive": Positive, "counted": Counted, "bounded": Bounded}
     network = kinds.get(traits[0], Residual)(traits)
     if "bounded" in traits:

@@ -224,7 +224,7 @@ class MemoryBudget(msgspec.Struct, frozen=True):
     node_ranks: int = 1
     """The number of those on this rank's node."""
     is_admitted: bool = False
-    """Whether the job has already started in this layout. An estimate must then not end it."""
+    """Whether the job has already started in this layout. No estimate then ends it, and the probe is shorter."""
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
@@ -238,7 +238,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
       and `profile_events`.
     - The cluster, at launch: `listen`.
     - The host: `code`, `workspace`, `hub`, `bound_cpus`, `hccl` and `hccl_scope`, and a standby's `is_newcomer`,
-      `layout` and `mesh_position`.
+      `layout`, `mesh_position` and `memory`.
     - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `mesh_position`, `memory` and
       `secrets`.
 

@@ -18,7 +18,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespac
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, Tensor, nn, ops
 
 from workers import get_package_name
 from workers.compute.blocks.kinds import BOOKKEEPING
@@ -56,6 +56,18 @@ def list_reachable_parameters(root: Any) -> list[Parameter]:
     traversal = _Traversal(0)
     traversal.run([("", root)])
     return traversal.list_parameters()
+
+
+def reaches_hidden_code(roots: Iterable[tuple[str, Any]]) -> bool:
+    """Return whether they reach an operator with Python code that the traversal does not enter, as `constexpr` has."""
+    traversal = _Traversal(0)
+    traversal.run(list(roots))
+    return any(map(_hides_code, traversal.list_types()))
+
+
+def _hides_code(kind: type) -> bool:
+    is_custom = is_user_module(kind.__module__) or "<locals>" in kind.__qualname__  # a decorator defines a class
+    return issubclass(kind, ops.Custom | ops.MultitypeFuncGraph) or (issubclass(kind, ops.Primitive) and is_custom)
 
 
 @cache
@@ -129,6 +141,9 @@ class _Traversal:
         seen = self._seen.values()
         registered = (item for cell in seen if isinstance(cell, nn.Cell) for item in cell.get_parameters())
         return [*(item for item in seen if isinstance(item, Parameter)), *registered]
+
+    def list_types(self) -> set[type]:
+        return {item if isinstance(item, type) else type(item) for item in self._seen.values()}
 
     def _follow_names(self) -> None:
         for prefix, namespace, names in self._named.values():

@@ -6,6 +6,7 @@ determine bitwise results.
 """
 
 import hashlib
+from collections import deque
 
 import mindspore as ms
 import numpy as np
@@ -15,7 +16,7 @@ from workers.common.messages.codes import Code
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.compute.device.cpu import numeric_cpu
-from workers.compute.engine.evaluation import warm_up_evaluation
+from workers.compute.engine.evaluation import batches_of_each_size, warm_up_evaluation
 from workers.compute.engine.model import Model
 from workers.compute.engine.passes import Clock
 from workers.compute.engine.side_effects import refuse_undeclared
@@ -33,29 +34,35 @@ RULES = "7"
 """The numerics version. Increment it when a release changes a program's results."""
 
 
-def probe(engine: Step, state: State, page: ActivityPage) -> tuple[dict[str, str], list[str]]:
+def probe(
+    engine: Step, state: State, page: ActivityPage, *, is_repeated: bool = False, defers_evaluation: bool = False
+) -> tuple[dict[str, str], list[str]]:
     """Run and roll back the first micro-batch.
 
     Return digests of the initial weights, sample ids, gradient and result, and notes about the update.
+    `is_repeated`: other ranks have passed the probe in this layout. `defers_evaluation` omits the evaluation's graphs.
     """
     model = engine.model
     executor = engine.executor
     assert isinstance(executor, GraphExecutor)
     before = state.copy()
     initial = state.weights_sha256()
-    warm_up_evaluation(engine, engine.sampling.shard_batch)
+    if defers_evaluation:  # a node that cannot read the evaluation's data must still fail before it joins
+        deque(batches_of_each_size(model.program, engine.sampling.shard_batch), maxlen=0)
+    else:
+        warm_up_evaluation(engine, engine.sampling.shard_batch)
     engine.drop_metrics()
     if changed := _list_changed(model, before):
         raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
-    _digest_micro_batch(engine, page)
+    compiling = _digest_micro_batch(engine, page)
     executor.check_shared_generators()
     refuse_undeclared(_list_changed(model, before))
     _compile_tail(engine, page)
     state.write(before)
-    first = _digest_micro_batch(engine, page)
     gradient = _digest_micro_batch(engine, page)
-    if gradient != first:
+    is_confirmed = is_repeated and gradient == compiling  # a joining rank already has two equal runs
+    if not is_confirmed and gradient != _digest_micro_batch(engine, page):
         raise ProgramError(Reason.of(Code.REFUSED_GRADIENTS))
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)

@@ -22,14 +22,14 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from mindspore import Tensor
+from mindspore import Tensor, nn
 
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.codes import Code
 from workers.common.messages.reason import NOTHING, Reason, kind_of
 from workers.compute.blocks.carried_state import DISTANT_PASS, extrapolate, find_counters
 from workers.compute.blocks.python_state import Change, Opaque, PythonState, join_names
-from workers.compute.blocks.reachable import MAX_COPIED_SIZE, capture_state
+from workers.compute.blocks.reachable import MAX_COPIED_SIZE, capture_state, is_user_module, reaches_hidden_code
 from workers.compute.checks.source_effects import (
     ENTROPY,
     GLOBAL_GENERATOR,
@@ -127,19 +127,27 @@ class PythonCheck:
         self._update = capture_state(update_roots)
         self._draws = list_draws([*self._own, *_list_code(self._update)])
         self._effects = list_effects(self._own)
-        self._initial = capture_state(self._roots, MAX_COPIED_SIZE) if self._may_have_effects() else None
+        self._initial = capture_state(self._roots, MAX_COPIED_SIZE) if self._may_have_effects(self._cells) else None
         self._generators = _list_generators(capture_state([*self._roots, *update_roots], 1)) if self._draws else []
         self._compiled_draws: list[Sequence[str]] = []
         """The generators of each compilation that has drawn."""
         self._on_draw: Callable[[Sequence[str]], object] = self._compiled_draws.append
         self._ignores_draws = False
 
-    def _may_have_effects(self) -> bool:
-        """Return whether the source may draw, or change anything but parameters, which SideEffectGuard watches."""
+    def may_depend_on_order(self) -> bool:
+        """Return whether the order of the compilations may change a graph. MindSpore's layers write only parameters."""
+        user_cells = [cell for cell in self._cells if is_user_module(type(cell).__module__)]
+        return self._may_have_effects(user_cells) or reaches_hidden_code(self._roots)
+
+    def _may_have_effects(self, cells: Sequence[nn.Cell]) -> bool:
+        """Return whether the source or the primitives of `cells` may draw, or change anything but parameters.
+
+        SideEffectGuard watches the parameters.
+        """
         others = {name for cell in self._cells for name in (*vars(cell), *get_buffers(cell))}
         parameters = self._list_parameter_names() - others
         has_writes = any(line.is_local or not line.names <= parameters for line in self._effects)
-        primitives = (type(item).__name__ for cell in self._cells for item in get_primitives(cell).values())
+        primitives = (type(item).__name__ for cell in cells for item in get_primitives(cell).values())
         has_writing_primitive = bool(self._own) and any(map(WRITES_ARGUMENT.search, primitives))
         return has_writes or has_writing_primitive or bool(self._draws)
 

@@ -123,9 +123,13 @@ class GraphExecutor:
         self.model.reseed(*batch.key)
         inputs = select_inputs(graphs.stage, batch, received)
         signature = (run, *(array.shape for array in inputs))
-        watch = nullcontext() if signature in self._evaluated else self.watch_compilation()
+        is_new = signature not in self._evaluated
         self._evaluated.add(signature)
-        with self.model.network.evaluating(), watch:
+        with self.model.network.evaluating(), self.watch_compilation() if is_new else nullcontext():
+            if is_new and self.is_probed:  # the result counts, so the first one is discarded as in `_warm_up`
+                with self._tp_group.alone():
+                    self._run(graphs.evaluation, inputs)
+                self.model.reseed(*batch.key)
             outputs = self._run(graphs.evaluation, inputs)
         if not graphs.stage.is_last:
             return _copy_output(outputs)
@@ -173,7 +177,7 @@ class GraphExecutor:
             graph_checks.refuse_random(what, proto + graph_checks.serialize_subgraphs(update.graph, proto))
             scratch = *update.scratch, *(() if model.supervisor is None else model.supervisor.parameters)
             graph_checks.refuse_hidden(what, proto, known | {item.name for item in scratch})
-        if model.program.evaluate is None:
+        if not self._evaluated:
             return
         for graphs in self.stages:
             graph_checks.refuse_hidden(Reason.of("who_evaluation"), graphs.evaluation.get_func_graph_proto(), known)

@@ -21,6 +21,7 @@ from workers.compute.checks.python_semantics import PythonCheck, list_functions
 from workers.compute.device.trials import naming_trial
 from workers.compute.engine.evaluation import warm_up_metrics
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
+from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.graph.executor import GraphExecutor
 from workers.compute.loading.building import refuse_free_gradients
@@ -35,6 +36,8 @@ from workers.memory.admission import check_graph_rank
 from workers.memory.system import read_node_memory
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
+from workers.numerics.state import State
+from workers.program import Program, evaluates_loss
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
 
 
@@ -91,8 +94,11 @@ def _probe_and_check(
     checks_loss = not work.is_newcomer and work.layout.stages == 1
     # It does compare with Python, because it may record for the conformance check, or compile a later draw.
     python = PythonCheck(prepared.step, prepared.state, Path(work.code), functions)
+    is_repeated = work.is_newcomer and work.memory.is_admitted
+    defers_evaluation = is_repeated and _should_defer_evaluation(work, prepared.step.model.program, python)
+    run_probe = partial(probe, is_repeated=is_repeated, defers_evaluation=defers_evaluation)
     with python.watching():
-        digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss)
+        digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss, run_probe=run_probe)
     prepared.notes.extend(python.conclude(prepared.notes, is_default=work.is_execution_default))
     if checks_loss:
         notes = check_invariance(prepared.step, prepared.state)
@@ -110,8 +116,25 @@ def _probe_and_check(
     return digests
 
 
+def _should_defer_evaluation(work: Work, program: Program, python: PythonCheck) -> bool:
+    """Return whether a joining rank compiles the evaluation only when it runs.
+
+    All ranks wait for that compilation, so it pays only if the job evaluates at its end alone. No result may depend on
+    the order of the compilations: they must not draw numbers, change Python state or show how the loss is read.
+    """
+    is_periodic = bool(work.evaluate_every) or work.monitor is not None
+    if program.evaluate is None or is_periodic or work.device != "cpu":  # a device could lack the memory later
+        return False
+    return not evaluates_loss(program.evaluate) and not python.may_depend_on_order()
+
+
 def probe_graphs(
-    prepared: Prepared, page: ActivityPage, code: Path = Path(), *, checks_loss: bool = True
+    prepared: Prepared,
+    page: ActivityPage,
+    code: Path = Path(),
+    *,
+    checks_loss: bool = True,
+    run_probe: Callable[[Step, State, ActivityPage], tuple[dict[str, str], list[str]]] = probe,
 ) -> dict[str, str]:
     """Compile the graphs, and run the reproducibility probe."""
     engine = prepared.step
@@ -120,13 +143,13 @@ def probe_graphs(
     trial = NOTHING if engine.executor.stages[-1].stage.is_first else Reason.of("trial_generated_inputs")
     with naming_trial(trial), explaining_pass(code, lambda: engine.last_batch, engine.sampling.shard_batch):
         attributes = read_numeric_attributes(model.program.network)
-        digests, notes = probe(engine, prepared.state, page)
+        digests, notes = run_probe(engine, prepared.state, page)
         notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
         notes += [note for form in settle_loss_forms(engine, prepared.state) for note in form.notes]
         if model.network.has_misread_weight:  # the first graphs took a returned scalar for the loss weight
             engine.executor.reset_graphs()
             model.reduced.fill(0)  # a weight of 0 leaves NaN in the padding
-            digests, _ = probe(engine, prepared.state, page)
+            digests, _ = run_probe(engine, prepared.state, page)
         if checks_loss:
             notes += check_loss(engine, prepared.state)
     prepared.notes.extend(filter(None, dict.fromkeys(notes)))

@@ -19,7 +19,7 @@ from tests.support.eventually import eventually
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.features import Feature
 from workers.common.wire.frames import send_frame
-from workers.common.wire.protocol import Plan, decode, encode
+from workers.common.wire.protocol import Layout, MemoryBudget, Plan, Prepare, decode, encode
 from workers.common.wire.reports import Exit, HostReport, RankReport, Refused
 from workers.host.outbox import Outbox
 from workers.host.output import Output
@@ -97,6 +97,15 @@ def test_npu_host_has_no_standby_process(tmp_path: Path, monkeypatch: pytest.Mon
         work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), npu=npu, execution=execution)
         made = RankHost(encode(work), "n", str(tmp_path), ())
         assert (Feature.STANDBY in decode(HostReport, made.report(0, 0.1)).features) is expected
+
+
+def test_a_standby_is_checked_as_the_first_rank_of_its_layout(host, monkeypatch):
+    started = []
+    monkeypatch.setattr(host, "_run_standby", started.append)
+    host._work = msgspec.structs.replace(host._work, memory=MemoryBudget(is_admitted=True))
+    host.tell(encode(Prepare(1, 1, Layout(stages=2), 0)))
+    [work] = eventually(lambda: started)
+    assert (work.layout.stages, work.memory.is_admitted) == (2, False)
 
 
 def send_plan(host: RankHost, term: int, generation: int) -> str:
