@@ -47,7 +47,10 @@ def measure_goodput(services: Services) -> Result:
         time.sleep(UNDISTURBED_SECONDS)
         turn = KILL_INTERVAL_SECONDS / len(jobs)
         for name in islice(cycle(jobs), KILLS * len(jobs)):
-            first_kills.setdefault(name, kill_rank(jobs[name].list_ranks()[-1]))
+            _, *others = jobs[name].list_ranks()  # the first rank's steps are timed
+            if not others:
+                raise RuntimeError(f"the replacements of {name} do not join between kills; use an idle machine")
+            first_kills.setdefault(name, kill_rank(others[-1]))
             time.sleep(turn)
         time.sleep(turn)
         for each in times.values():
