@@ -17,6 +17,11 @@ DATASET_PREAMBLE = re.compile(
     r"Exception thrown from dataset pipeline\..*?^- Dataset Pipeline Error Message: *\n-{10,}\n(\[ERROR\] )?",
     re.MULTILINE | re.DOTALL,
 )
+DATASET_CALL_STACK = re.compile(
+    r"(?<=Exception thrown from user defined Python function in dataset)\..*^  File [^\n]*\n(?: [^\n]*\n)*",
+    re.MULTILINE | re.DOTALL,
+)
+"""What lies between MindSpore's generic message and the exception that a dataset's Python function raised."""
 NUMPY_2_SYMPTOM = re.compile(
     r"NumPy (1\.x|2\.0)|numpy_2_0|module 'numpy[\w.]*' has no attr|numpy\.dtype size|numpy\._?core"
 )
@@ -25,6 +30,8 @@ DEBUG_VARIABLE = "MUSTER_DEBUG"
 OWN_FOLDER = f"{Path(__file__).parents[1]}/"
 GRAPH_FRAME = re.compile(r"^# (?:\d+ )?In file (.+)\n(?: {2,}.*\n)*", re.MULTILINE)
 """A frame of a compiled graph in MindSpore's message, with its source lines."""
+ELASTIC_FOLDER = re.compile(r'(?:File "|In file )([^"\n]*/script-\w+(?:/up)+/files/)')
+"""A frame in the copy of the code folder in which an elastic script runs."""
 IMPORT_MACHINERY = re.compile(r"^<frozen (importlib|runpy)|/importlib/__init__\.py$")
 
 
@@ -50,7 +57,7 @@ def summarize(message: str) -> Reason:
 
 def _shorten(value: str | int) -> str:
     text = str(value).encode("utf-8", "backslashreplace").decode()  # file names may hold bytes that are not UTF-8
-    text = DATASET_PREAMBLE.sub("", text, count=1)
+    text = DATASET_CALL_STACK.sub(": ", DATASET_PREAMBLE.sub("", text, count=1), count=1)
     # The cause can be in a section of its own, after an empty message.
     text = EMPTY_FIRST_LINE.sub("\n", text.lstrip("\n").rstrip(), count=1).partition("\n\n---")[0]
     return EMPTY_FIRST_LINE.sub(" ", BANNER.sub(r" \1: ", text), count=1)[:MAX_SUMMARY_CHARACTERS]
@@ -63,9 +70,10 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     """
     if isinstance(error, UnfitNode) and not os.environ.get(DEBUG_VARIABLE):
         return ""
-    folder = f"{code}/"
     trace = traceback.TracebackException.from_exception(error)
     full = "".join(trace.format())
+    copy = None if isinstance(error, WorkerError) else ELASTIC_FOLDER.search(full)  # a refusal names its own line
+    folder = copy[1] if copy else f"{code}/"
     # MindSpore's errors from a compiled graph name the user's file in their message only.
     involves_user_code = is_script or folder in full
     if isinstance(error, ProgramError):

@@ -194,6 +194,14 @@ def test_the_summary_of_an_operators_error_has_its_cause(ds):
     assert "\n" not in summary
 
 
+def test_the_summary_of_a_python_functions_error_has_its_exception(ds):
+    dataset = ds.NumpySlicesDataset(np.ones((2, 8), np.float32)).map(lambda row: row.reshape(3, 3))
+    with pytest.raises(RuntimeError) as caught:
+        next(dataset.create_tuple_iterator(num_epochs=1, output_numpy=True))
+    cause = "ValueError: cannot reshape array of size 8 into shape (3,3)"
+    assert summarize(f"RuntimeError: {caught.value}").endswith(f" function in dataset: {cause}")
+
+
 def test_a_sampler_with_state_has_the_epochs_of_mindspore_wherever_a_rank_starts(ds):
     from tests.numerics.data.pipeline_generator import Rotating
 

@@ -75,6 +75,11 @@ def test_a_compiler_error_in_user_code_shows_only_user_frames_of_the_graph():
     assert format_traceback(error, "/job") == f"ValueError: shapes differ\n{users}\n"
 
 
+def test_an_elastic_scripts_copy_of_the_code_is_the_users():
+    error = catch("exec(compile('1 / 0', '/scratch/script-a_1/up/up/files/train.py', 'exec'))")
+    assert list_files(format_traceback(error, "/code")) == ["train.py"]
+
+
 @pytest.mark.parametrize(("module", "is_users"), [("nn/loss/loss.py", True), ("ops/function/math_func.py", False)])
 def test_a_compiler_error_without_user_frames_is_the_users_if_a_builtin_cell_failed(module, is_users):
     frames = "".join(f"# 0 In file {file}:8, 1~5\n    f(x)\n" for file in (OWN, f"/lib/mindspore/{module}"))
