@@ -227,7 +227,7 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="stream logs until the job ends")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show the output of the job's ranks, including ranks that have exited."""
+    """Show the output of the job's ranks, including exited ones, each line after its time and GENERATION/RANK."""
     wanted = drop_none(rank=rank, generation=generation, search=search or None)
     client = connect()
     rows = _last_lines(client, job, tail, wanted)

@@ -74,9 +74,10 @@ CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 ESCAPE_SEQUENCES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\(B|\]8;[^\x07\x1b\n]*(?:\x07|\x1b\\))")
 """Colors and cursor movements (ECMA-48 CSI), the reset of `tput sgr0`, and OSC 8 links. The web UI strips the same."""
 USER_FRAME = re.compile(
-    r'File "[^"]*/(?:code-[0-9a-f]+|jobs/[a-z0-9]+/files)/([^"]+)", line (\d+)(?:, in .+)?\n\s+(.+)'
+    r'(?:File "|In file )[^"\n]*/(?:code-[0-9a-f]+|jobs/[a-z0-9]+/files|script-\w+(?:/up)+/files)/([^"\n]+?)'
+    r'(?:", line |:)(\d+).*(?:\n(?! *File ") +(.+))?'
 )
-"""A traceback frame in user code. The web UI uses the same pattern."""
+"""A frame in user code, of a Python traceback or of a compiled graph. The web UI uses the same pattern."""
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 
 
@@ -443,15 +444,22 @@ def end_text(job: Json) -> str:
     failure = job["failure"] or {}
     traceback = failure.get("traceback") or ""
     lines = [job_text(job | {"failure": None})]
-    frames = USER_FRAME.findall(sanitize(traceback))
-    if frames and failure.get("kind") != "STARTUP":  # then the node, the storage or Muster is the cause
-        file, line, code = frames[-1]
-        lines += [f"In your code: {file}, line {line}", f"    {code}"]
+    if frame := _format_user_frame(failure):
+        lines += frame
     elif traceback and "Traceback" not in traceback:
         lines.append(traceback)
     if "Traceback" in traceback:
         lines.append(f"`muster status {job['id']}` shows the full traceback")
     return sanitize("\n".join(lines))
+
+
+def _format_user_frame(failure: Json) -> list[str]:
+    """Return the place and the source of the innermost user frame of a failure, if it has one."""
+    frames = USER_FRAME.findall(sanitize(failure.get("traceback") or ""))
+    if not frames or failure.get("kind") == "STARTUP":  # then the node, the storage or Muster is the cause
+        return []
+    file, line, code = frames[-1]
+    return [f"In your code: {file}, line {line}", *([f"    {code}"] if code else [])]
 
 
 def format_annotations(job: Json) -> list[str]:
@@ -519,7 +527,8 @@ def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
     step = format_step(job)
     is_stream = bool(sources) or "token_budget" in job.get("metrics", ())
     epoch = "" if is_stream and not job["spec"].get("epochs") else f"  epoch {format_epoch(job)}"
-    progress = f"step {step}{epoch}  samples {job['samples']}  " if step else ""
+    samples = f"  samples {job['samples']}" if job["samples"] else ""  # Muster cannot count those of some scripts
+    progress = f"step {step}{epoch}{samples}  " if step else ""
     if step and _is_tokenizing(job):
         progress = f"parts {step}  "
     lines = [
@@ -547,7 +556,7 @@ def job_text(job: Json, sources: Sequence[Json] = ()) -> str:
     elif job["result"] and not _is_tokenizing(job):
         lines += _format_result(job["result"])
     if job["failure"] and job["failure"].get("traceback"):
-        lines.append(job["failure"]["traceback"])
+        lines += [*_format_user_frame(job["failure"]), job["failure"]["traceback"]]
     return sanitize("\n".join(lines))
 
 

@@ -141,12 +141,29 @@ def test_brief_api_outage_is_retried() -> None:
         shown(Restarted(JOB, output=("one", "two", "three")), is_script=True)
 
 
-def test_user_frame_of_a_script_is_found_in_its_job_folder() -> None:
-    traceback = (
-        'Traceback (most recent call last):\n  File "/s/jobs/j1/files/tools/train.py", line 3, in <module>\n    f()\n'
-    )
-    failed = JOB | {"phase": "FAILED", "failure": {"text": "", "traceback": traceback}}
-    assert "In your code: tools/train.py, line 3\n    f()" in shown(Watched(failed))
+SCRIPT_FRAME = '  File "/s/jobs/j1/files/tools/train.py", line 3, in <module>\n    f()\n'
+
+
+@pytest.mark.parametrize(
+    ("frames", "expected"),
+    [
+        (SCRIPT_FRAME, "tools/train.py, line 3\n    f()"),
+        ('  File "/s/h1/script-a_1/up/up/files/train.py", line 5, in g\n    h()\n', "train.py, line 5\n    h()"),
+        ('  File "/s/code-0a/net.py", line 1\n    def f(x)\n            ^\n', "net.py, line 1\n    def f(x)"),
+        ('  File "/s/code-0a/net.py", line 2, in f\n  File "/lib/a.py", line 9, in g\n    h()\n', "net.py, line 2"),
+        (
+            f"{SCRIPT_FRAME}ValueError: bad\n# 6 In file /s/jobs/j1/files/net.py:16~17, 8~36\n        return g(x)\n"
+            "# 7 In file /lib/mindspore/nn/layer/basic.py:807, 12~39\n        x = h(x)\n            ^~~~\n",
+            "net.py, line 16\n    return g(x)",
+        ),
+    ],
+    ids=["script", "elastic", "syntax", "no-source", "graph"],
+)
+def test_the_innermost_user_frame_is_reported(frames: str, expected: str) -> None:
+    failure = {"text": "", "traceback": f"Traceback (most recent call last):\n{frames}"}
+    failed = JOB | {"phase": "FAILED", "failure": failure}
+    assert f"In your code: {expected}\n`muster status" in shown(Watched(failed))
+    assert f"In your code: {expected}\nTraceback" in job_text(failed)
 
 
 def test_a_startup_failure_is_not_attributed_to_a_user_frame() -> None:
@@ -200,6 +217,7 @@ def test_status_shows_faults_and_remaining_time() -> None:
 def test_epochs_count_from_one_and_ended_job_requests_no_ranks() -> None:
     job = JOB | {"phase": "RUNNING", "epoch": 3, "ranks": 2, "desired_ranks": 3, "as_of": ago(0), "spec": {"epochs": 4}}
     assert "epoch 4/4  samples 9  ranks 2 (requested: 3)" in job_text(job)
+    assert "epoch 4/4  ranks 2" in job_text(job | {"samples": 0})
     assert "epoch 4  samples 9  ranks 0  generation" in job_text(job | {"phase": "CANCELLED", "ranks": 0, "spec": {}})
 
 
