@@ -3,6 +3,7 @@
 import { words } from "./i18n.js";
 import { compareMetrics, el, formatNumber, patch } from "./muster.js";
 import { listDiscarded, measureThroughput, smooth } from "./history.js";
+import { keepDistinct, titleMetric } from "./metrics.js";
 import { view } from "./view.js";
 
 /** Each kind of marker's Plotly symbol, the character that resembles it in the legend, and its color. */
@@ -41,6 +42,15 @@ function chartFor(name) {
     widths.observe(chart);
   }
   return charts.get(name);
+}
+
+/** Put these charts first, in this order. A running job reports some of its metrics later than others. */
+function placeCharts(names) {
+  const container = document.getElementById("charts");
+  names.forEach((name, place) => {
+    const card = chartFor(name).chart.parentElement;
+    if (container.children[place] !== card) container.insertBefore(card, container.children[place]);
+  });
 }
 
 /** Remove all charts except those with these names. */
@@ -110,7 +120,8 @@ export function draw(name, make) {
   };
   entry.chart.setAttribute("aria-label", `${name}: ${summary}`);
   // Plotly's own legend would take its space from the plot.
-  patch(entry.chart.nextElementSibling, legend.map(({ label, tone }) => el("span", {}, el("i", { className: "swatch", style: `background:var(--${tone})` }), label)));
+  patch(entry.chart.nextElementSibling, legend.map(({ label, caption = label, tone, isValidation }) => (
+    el("span", {}, el("i", { className: isValidation ? "swatch dashed" : "swatch", style: `background:var(--${tone})` }), caption))));
   const content = JSON.stringify([traces, layout]);
   if (content !== entry.drawn) Plotly.react(entry.chart, traces, layout, { displayModeBar: false });
   entry.drawn = content;
@@ -138,7 +149,7 @@ function curve(line, scale, { isAlone, index, ceiling }) {
   const mean = line.points.map((point) => point.mean), y = smooth(mean, view.smooth);
   // Dots show where a sampled metric was measured. A value without a finite neighbor has no line segment at all.
   const isSampled = y.length <= MAX_DOTS && line.points.some((point, at) => point.first > line.points[at - 1]?.step + 1);
-  const sizes = y.map((value, at) => (value !== null && (isSampled || (y[at - 1] ?? y[at + 1] ?? null) === null) ? (line.kind ? 4 : 7) : 0));
+  const sizes = y.map((value, at) => (value !== null && (isSampled || (y[at - 1] ?? y[at + 1] ?? null) === null) ? (line.kind && line.kind !== "validation" ? 4 : 7) : 0));
   const kept = line.marks.filter((mark) => mark.step <= line.points.at(-1).step);
   const near = kept.map((mark) => {
     const at = line.points.findIndex((point) => point.step >= mark.step);
@@ -149,7 +160,7 @@ function curve(line, scale, { isAlone, index, ceiling }) {
   });
   return [
     ...(isAlone ? [shadeRange(line.points, x, ink)] : []),
-    { x, y, mode: sizes.some(Boolean) ? "lines+markers" : "lines", marker: { size: sizes, opacity: 1 }, line: { color: ink, width: line.kind === "ancestor" ? 1.25 : 2, dash: index % 2 ? "dash" : "solid" }, name: escapeLabel(line.label), hovertemplate: "%{y:.4g}" },
+    { x, y, mode: sizes.some(Boolean) ? "lines+markers" : "lines", marker: { size: sizes, opacity: 1 }, line: { color: ink, width: line.kind === "ancestor" ? 1.25 : 2, dash: line.isValidation || index % 2 ? "dash" : "solid" }, name: escapeLabel(line.label), hovertemplate: "%{y:.4g}" },
     {
       x: kept.map((mark) => scale.of(line, mark.step)), y: near.map((value) => value && Math.min(value, ceiling)), mode: "markers", hovertemplate: "%{text}<extra></extra>",
       text: kept.map((mark) => wrapText(`${words.step} ${mark.step}: ${mark.text}`)),
@@ -223,22 +234,23 @@ function dropManyMarks(line) {
 }
 
 /** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job.
- * A line with a `kind` is an "ancestor", which precedes its job's line, a "source", which may have `branchSteps`, or "validation". */
-export function drawCurves(metrics, titleOf = (name) => name, compare = compareMetrics) {
+ * A line with a `kind` is an "ancestor", which precedes its job's line, a "source", which may have `branchSteps`, or "validation".
+ * A line with `isValidation` is dashed, and its `caption` replaces its label in the legend. */
+export function drawCurves(metrics, titleOf = keepDistinct(Object.keys(metrics), titleMetric), compare = compareMetrics) {
   const isComparison = countJobs(Object.values(metrics).flat()) > 1;
   const ordered = Object.entries(metrics).sort(([one], [other]) => compare(one, other));
-  ordered.forEach(([name]) => chartFor(titleOf(name)));  // first, so that each chart is drawn in its final width
+  placeCharts(ordered.map(([name]) => titleOf(name)));  // first, so that each chart is drawn in its final width
   for (const [place, [name, all]] of ordered.entries()) {
     const lines = place ? all.map(dropManyMarks) : all;
     draw(titleOf(name), () => {
       const scale = scaleOf(lines);
-      const isAlone = lines.length === 1;
+      const isAlone = (line) => !line.isValidation && lines.every((other) => other === line || other.isValidation);
       const summary = lines.map((line) => `${line.label} ${line.points.at(-1).non_finite.mean ?? formatNumber(line.points.at(-1).mean)}`).join(", ");
       const hasLegend = isComparison || !lines.every(isJobLine);
       const hasAncestors = lines.some(({ kind }) => kind === "ancestor");
       const fit = view.clipsSpikes ? fitWithoutSpikes(lines) : null;
       return {
-        traces: lines.flatMap((line, index) => curve(line, scale, { isAlone, index: hasAncestors ? 0 : index, ceiling: fit?.ceiling ?? Infinity })),
+        traces: lines.flatMap((line, index) => curve(line, scale, { isAlone: isAlone(line), index: hasAncestors ? 0 : index, ceiling: fit?.ceiling ?? Infinity })),
         axis: scale.axis, xaxis: NUMERIC_AXIS, summary, isLog: view.isLog, legend: hasLegend ? lines : [], yaxis: fit ? { range: fit.range } : undefined,
         ...(isComparison ? {} : annotate(lines, scale)),
       };

@@ -6,6 +6,7 @@ import { byName, drawCurves, TONES } from "./charts.js";
 import { markAnomalies, marks, stepClock } from "./history.js";
 import { isReproducible } from "./diagnosis.js";
 import { translateMessage } from "./messages.js";
+import { titleMetric } from "./metrics.js";
 import { formatField, listFields } from "./specs.js";
 import { siteUrl } from "./urls.js";
 import { showChartOptions } from "./view.js";
@@ -34,7 +35,7 @@ export function verdict(jobs) {
 function showHeader(titles) {
   // Long names may break after . and _.
   const withBreaks = (name) => name.split(/(?<=[._])/).flatMap((part) => [part, el("wbr")]);
-  patch(document.querySelector("#compared thead"), [el("tr", {}, ...titles.map(({ title, className }) => el("th", { scope: "col", className }, ...withBreaks(title))))]);
+  patch(document.querySelector("#compared thead"), [el("tr", {}, ...titles.map(({ title, hint, className }) => el("th", { scope: "col", className, title: hint }, ...withBreaks(title))))]);
 }
 
 /** Return the table's columns. The results come before the fields, which may be many, so that a narrow window shows them. */
@@ -43,14 +44,15 @@ function listColumns(jobs, { all, differ }) {
   const repeatsField = (name) => differ.includes(name) && jobs.every((job, index) => formatMetric(job, name) === formatNumber(Number(all[index][name])));
   const metrics = [...new Set(jobs.flatMap(listMetrics))].filter((name) => !repeatsField(name)).sort(compareMetrics);
   const metricColumn = (name) => ({
-    title: differ.includes(name) ? fill(words.metric_latest, { name }) : name, className: "number", render: (job) => number(formatMetric(job, name)),
+    title: differ.includes(name) ? fill(words.metric_latest, { name: titleMetric(name) }) : titleMetric(name), hint: fill(words.metric_column, { name }),
+    className: "number", render: (job) => number(formatMetric(job, name)),
   });
   const isOtherCode = new Set(jobs.map((job) => job.spec.bundle)).size > 1;
   return [
     { title: words.name, render: nameCell },
     { title: words.progress, render: (job) => cell(el("div", {}, statusBadge(job)), ...progressBar(job)) },
     ...metrics.filter(isResultMetric).map(metricColumn),
-    { title: words.weights, render: (job) => cell(el("code", {}, job.result?.weights_sha256.slice(0, 12) || "–")) },
+    { title: words.weights, hint: words.weights_how, render: (job) => cell(el("code", {}, job.result?.weights_sha256.slice(0, 12) || "–")) },
     ...differ.map((name) => ({ title: name, render: (_job, index) => cell(formatField(all[index][name])) })),
     ...(isOtherCode ? [{ title: words.code, render: (job) => cell(el("code", {}, job.spec.bundle.slice(0, 8))) }] : []),
     ...metrics.filter((name) => !isResultMetric(name)).map(metricColumn),

@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { cell, el, formatNumber, number, patch, request } from "./muster.js";
 import { translateMessage } from "./messages.js";
+import { titleMetric } from "./metrics.js";
 import { isPlainScript } from "./scripts.js";
 import { siteUrl } from "./urls.js";
 
@@ -27,7 +28,7 @@ function reportOf(item, index) {
   return el("div", {}, line, el("details", { open: index === 0 }, el("summary", {}, `${words.step} ${item.differs_at ?? item.step}`),
     item.non_finite ? el("p", { className: "caution" }, textOf(item, "non_finite")) : null,
     el("p", {}, fill(words.largest_gradient, { samples: textOf(item, "largest_gradient") })),
-    table([words.micro_batch, "loss", words.gradient_norm, words.samples], [0, 1, 2],
+    table([words.micro_batch, titleMetric("loss"), words.gradient_norm, words.samples], [0, 1, 2],
       item.micro_batches.map((row) => [number(row.micro_batch), valueCell(row.loss), valueCell(row.gradient_norm), cell(textOf(row, "samples"))])),
     table([words.block, words.gradient_norm], [1], item.blocks.map((row) => [cell(row.block), valueCell(row.gradient_norm)]))));
 }

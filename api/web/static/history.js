@@ -13,7 +13,8 @@ const MIN_WINDOW_SECONDS = 10;
 const MAX_WINDOWS = 60;
 /** The codes of the anomalies after which training continues. */
 const DISCARDING = ["anomaly_skipped", "anomaly_rolled_back"];
-const OWN_LINE = /File "[^"]*\/(?:code-[0-9a-f]+|jobs\/[a-z0-9]+\/files)\/([^"]+)", line (\d+)(?:, in .+)?\n\s+(.+)/g;
+/** A frame in user code, of a Python traceback or of a compiled graph: USER_FRAME in api/cli/render.py. */
+const USER_FRAME = /(?:File "|In file )[^"\n]*\/(?:code-[0-9a-f]+|jobs\/[a-z0-9]+\/files|script-\w+(?:\/up)+\/files)\/([^"\n]+?)(?:", line |:)(\d+).*(?:\n(?! *File ") +(.+))?/g;
 
 const counted = (name, count) => fill(words[name], { count });
 
@@ -138,11 +139,10 @@ export function formatEpoch(job) {
   return all ? `${Math.min(now, all)} / ${all}` : `${now}`;
 }
 
-/** Return a traceback's {error}, and the innermost line of the user's own code as {file, line, code}. */
+/** Return a traceback's innermost line of the user's own code as {file, line, code}, or null. */
 export function findUserFrame(traceback) {
-  const found = [...traceback.matchAll(OWN_LINE)].at(-1), rest = found ? traceback.slice(found.index + found[0].length) : "";
-  const error = rest.match(/^\S.*$/m)?.[0] ?? traceback.trim().split("\n").at(-1);
-  return found ? { error, file: found[1], line: found[2], code: found[3] } : { error };
+  const found = [...traceback.matchAll(USER_FRAME)].at(-1);
+  return found ? { file: found[1], line: found[2], code: found[3] ?? "" } : null;
 }
 
 /** Return the bias-corrected exponential moving average. Nulls are preserved. */

@@ -38,16 +38,23 @@ const isOver = () => TERMINAL.includes(job.phase);
 const tracebackOf = () => sanitize(job.failure?.traceback ?? "");
 const bestStep = () => job.result?.best?.step ?? job.metrics.best_step;
 
-/** Show the failure's traceback, with the user's own frame first. */
+/** Show a failure's message, the user's own line and the traceback, instead of the job's reason. */
 function showFailure() {
-  const traceback = job.phase === "FAILED" ? tracebackOf() : null;
-  byId("failure").hidden = !traceback;
-  if (!traceback || byId("failure").childElementCount) return;
-  const own = findUserFrame(traceback);
-  const isOwn = own.file && job.failure.kind !== "STARTUP"; // then the node, the storage or Muster is the cause
-  byId("failure").append(el("h2", {}, words.why_failed), el("pre", { className: "bad" }, own.error),
-    ...(isOwn ? [el("p", {}, fill(words.own_line, own)), el("pre", { className: "own" }, own.code)] : []),
-    el("details", { open: !isOwn }, el("summary", {}, words.traceback), el("pre", {}, traceback)));
+  const hasFailed = job.phase === "FAILED";
+  byId("failure").hidden = !hasFailed;
+  byId("reason").hidden = hasFailed;
+  if (!hasFailed || byId("failure").childElementCount) return;
+  const traceback = tracebackOf();
+  const frame = findUserFrame(traceback);
+  const own = job.failure?.kind === "STARTUP" ? null : frame; // then the node, the storage or Muster is the cause
+  // A process that exits or crashes leaves only its last lines.
+  const isStack = frame || job.failure?.kind === "HANG" || /^Traceback|^ +File "/m.test(traceback);
+  patch(byId("failure"), [
+    el("h2", {}, words.why_failed), el("pre", { className: "bad" }, translateMessage(job.reason, job.reason_parts)),
+    own ? el("p", {}, fill(words.own_line, own)) : null,
+    own?.code ? el("pre", { className: "own" }, own.code) : null,
+    traceback ? el("details", { open: !own }, el("summary", {}, isStack ? words.traceback : words.last_output), el("pre", { tabindex: "0" }, traceback)) : null,
+  ]);
 }
 
 /** Keep the stack traces that the events have recorded since the job last trained. */
@@ -97,7 +104,7 @@ async function refreshJob() {
 function eventOf(item) {
   const [first, ...rest] = translateMessage(item.text, item.text_parts).split("\n"), more = rest.join("\n").trim();
   const isAbove = more && tracebackOf().includes(more.slice(-200));
-  const text = more && !isAbove ? el("details", {}, el("summary", {}, first), el("pre", {}, more)) : first;
+  const text = more && !isAbove ? el("details", {}, el("summary", {}, first), el("pre", {}, more)) : isAbove ? first.replace(/[:：]$/, "") : first;
   return el("li", {}, timestamp(item.at), el("b", {}, translateMessage(item.kind)), el("span", {}, text));
 }
 
@@ -170,6 +177,7 @@ async function refreshDetails() {
   offerLogRanks();
   drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime());
   patch(byId("marks"), marks(generations).map((mark) => el("li", {}, `${words.step} ${mark.step}: ${mark.text}`)));
+  byId("marks").parentElement.hidden = !byId("marks").childElementCount;
   byId("lived").hidden = !generations.some((item) => item.live_at);
   show(job);
   return wasOver && !drills.some(isPending) && hasAllEvents ? "done" : null;
@@ -189,6 +197,7 @@ async function showExportFormats(checkpoint) {
   showExportWarnings(items);
   for (const { format } of items) byId(`export-${format}`).hidden = false;
   byId("export-bf16").hidden = byId("export-hf").hidden;
+  byId("models").hidden &&= !items.length;
 }
 
 /** Refetch the performance advice only when the rank timings have changed. */
@@ -232,6 +241,19 @@ function filterLogs() {
   refreshLogs();
 }
 
+function renderLogLine({ at, generation, rank, text }) {
+  const source = el("i", { title: `${words.generation} ${generation}` }, timestamp(at), ` [${rank === null ? words.logs_no_rank : `rank ${rank}`}] `);
+  return el("div", {}, source, sanitize(text));
+}
+
+/** Say why lines are missing from the log, and hide its box while it has none to show. */
+function explainLog(lines) {
+  const isFiltered = Object.values(readLogFilter()).some(Boolean);
+  const whyEmpty = isFiltered ? words.logs_no_match : isOver() ? words.logs_none : words.logs_none_yet;
+  patch(byId("log-hint"), [lines.length ? (lines.some((line) => line.hidden) ? words.logs_above : null) : whyEmpty]);
+  byId("logs").classList.toggle("blank", lines.every((line) => line.hidden));
+}
+
 async function refreshLogs() {
   if (isReading) return null;
   const wasOver = isOver(), search = byId("search").value, mine = searches;
@@ -239,12 +261,12 @@ async function refreshLogs() {
   isReading = true;
   const found = await request(`${path}/logs?${query}`).then((answer) => answer.items).finally(() => { isReading = false; });
   if (mine !== searches) return refreshLogs();
-  append(byId("logs"), found.map((line) => el("div", {}, el("i", {}, timestamp(line.at), ` ${line.generation}/${line.rank ?? "?"} `), sanitize(line.text))), MAX_LINES);
+  append(byId("logs"), found.map(renderLogLine), MAX_LINES);
   // Lines of the traceback that is shown above appear only in a search.
   const above = new Set(job.phase === "FAILED" && !search && tracebackOf() ? tracebackOf().split("\n") : []);
   const lines = [...byId("logs").children];
   lines.forEach((line) => { line.hidden = above.has(line.lastChild.textContent); });
-  byId("above").hidden = !lines.some((line) => line.hidden);
+  explainLog(lines);
   lastLogId = found.at(-1)?.id ?? lastLogId;
   return wasOver && !found.length && !search ? "done" : null;
 }

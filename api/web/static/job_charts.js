@@ -4,8 +4,9 @@ import { fill, words } from "./i18n.js";
 import { ApiError, el, isResultMetric, request } from "./muster.js";
 import { byName, drawCurves, drawThroughput, keepCharts } from "./charts.js";
 import { marks, stepClock } from "./history.js";
+import { isEvaluation, keepDistinct, stripEvaluation } from "./metrics.js";
 import { listAncestors, markBranches, prependInherited, refreshRelatives } from "./relatives.js";
-import { hasRollouts, orderMetrics, stripEvaluation, titleMetric } from "./rollouts.js";
+import { hasRollouts, orderMetrics, titleJobMetric } from "./rollouts.js";
 import { groupBySource, selectSources, showSources, splitMetric, titleSourceChart } from "./sources.js";
 import { siteUrl } from "./urls.js";
 import { view } from "./view.js";
@@ -36,16 +37,22 @@ function listCurves(job, metrics, line, ancestors) {
   return Object.fromEntries(names.map((name) => [name, listLines(name)]));
 }
 
-/** Move each validation curve into the chart of its training metric. An on-policy job would otherwise have 20 charts. */
-function mergeValidation(curves) {
-  const merged = {};
-  const asValidation = (line) => ({ ...line, kind: "validation", tone: "warn", marks: [], label: fill(words.rollouts_validation, { name: line.label }) });
-  for (const [name, lines] of Object.entries(curves)) {
-    const chart = stripEvaluation(name);
-    const others = Object.hasOwn(merged, chart) ? merged[chart] : [];
-    merged[chart] = chart === name ? [...lines, ...others] : [...others, ...lines.map(asValidation)];
-  }
-  return merged;
+/** Return a line as a validation curve. An ancestor's keeps its color. */
+function asValidation(line) {
+  const label = fill(words.metric_validation, { name: line.label });
+  return { ...line, ...(line.kind ? {} : { kind: "validation", tone: "warn" }), isValidation: true, marks: [], label };
+}
+
+/** Move each validation curve into the chart of its training metric, if there is one. */
+function mergeValidation(curves, hasAncestors) {
+  const isPaired = (name) => !isEvaluation(name) && Object.hasOwn(curves, name) && Object.hasOwn(curves, `eval_${name}`);
+  const isMoved = (name) => isEvaluation(name) && isPaired(stripEvaluation(name));
+  return Object.fromEntries(Object.entries(curves).filter(([name]) => !isMoved(name)).map(([name, lines]) => {
+    if (!isPaired(name)) return [name, lines];
+    const both = [...lines, ...curves[`eval_${name}`].map(asValidation)];
+    const captionOf = (line) => (line.isValidation ? words.metric_validation_curve : words.metric_training);
+    return [name, hasAncestors ? both : both.map((line) => ({ ...line, caption: captionOf(line) }))];
+  }));
 }
 
 function drawAll() {
@@ -55,14 +62,12 @@ function drawAll() {
   const line = { label: job.name, tone: "accent", marks: [...marks(generations), ...anomalies, ...markBranches()], clock };
   const branchSteps = ancestors.map(({ step }) => step).filter(Number.isInteger);
   const bySource = groupBySource(prependInherited(metrics, ancestors), { marks: [], clock, branchSteps });
-  const isOnPolicy = hasRollouts(job);
-  const byMetric = listCurves(job, metrics, line, ancestors);
-  const curves = { ...(isOnPolicy ? mergeValidation(byMetric) : byMetric), ...bySource };
-  const titleOf = (name) => (Object.hasOwn(bySource, name) ? titleSourceChart(name) : isOnPolicy ? titleMetric(job, name) : name);
+  const curves = { ...mergeValidation(listCurves(job, metrics, line, ancestors), ancestors.length > 0), ...bySource };
+  const titleOf = keepDistinct(Object.keys(curves), (name) => (Object.hasOwn(bySource, name) ? titleSourceChart(name) : titleJobMetric(job, name)));
   const before = titles;
   titles = Object.keys(curves).map(titleOf);
   if (before.some((title) => !titles.includes(title))) keepCharts([...titles, words.throughput]);
-  drawCurves(curves, titleOf, isOnPolicy ? orderMetrics(job) : undefined);
+  drawCurves(curves, titleOf, hasRollouts(job) ? orderMetrics(job) : undefined);
   drawThroughput(generations, job, metrics);
   document.getElementById("view").hidden = !Object.keys(curves).length && !listAncestors(job).length;
 }

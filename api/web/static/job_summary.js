@@ -5,7 +5,8 @@ import { el, formatCount, formatGoodput, formatMetric, formatNumber, listMetrics
 import { canChange } from "./caller.js";
 import { formatEpoch, progressLine, summarizeHistory } from "./history.js";
 import { translateMessage } from "./messages.js";
-import { hasRewards, hasRollouts, orderMetrics, stripEvaluation, titleMetric } from "./rollouts.js";
+import { stripEvaluation, titleMetric } from "./metrics.js";
+import { hasRewards, hasRollouts, orderMetrics, titleJobMetric } from "./rollouts.js";
 import { isPlainScript, reported } from "./scripts.js";
 import { hasSources, splitMetric, sumSourceTokens } from "./sources.js";
 import { listHyperparameters } from "./specs.js";
@@ -14,7 +15,7 @@ import { siteUrl } from "./urls.js";
 
 const byId = (name) => document.getElementById(name);
 const fact = (name, value, properties = {}) => el("div", properties, el("span", {}, name), el("strong", {}, value));
-const detail = (name, value) => el("div", {}, el("dt", {}, name), el("dd", {}, value));
+const detail = (name, value, properties = {}) => el("div", properties, el("dt", {}, name), el("dd", {}, value));
 const link = (path, text) => el("a", { href: siteUrl(path) }, text);
 
 function showOwnership(job) {
@@ -60,8 +61,8 @@ function listCounters(job) {
   return [
     TERMINAL.includes(job.phase) ? null : fact(words.ranks, describeRanks(job)),
     job.step && hasEpochs ? fact(words.epoch, formatEpoch(job)) : null,
-    job.step && !isPlainScript(job.spec) ? fact(words.samples, job.samples.toLocaleString()) : null,
-    goodput === "–" ? null : fact(words.goodput, goodput, { title: stalls }),
+    job.samples && !isPlainScript(job.spec) ? fact(words.samples, job.samples.toLocaleString()) : null,
+    goodput === "–" ? null : fact(words.goodput, goodput, { title: `${words.goodput_how}\n${stalls}` }),
   ];
 }
 
@@ -110,17 +111,17 @@ function renderConformance(job) {
 function listResults(job) {
   const { best, step_counts: counts, weights_sha256: digest } = job.result ?? {};
   return [
-    best ? detail(words.best_checkpoint, fill(words.best_at, { ...best, value: formatNumber(best.value) })) : null,
+    best ? detail(words.best_checkpoint, fill(words.best_at, { ...best, metric: titleMetric(best.metric), value: formatNumber(best.value) })) : null,
     counts ? detail(words.step_counts, fill(words.step_counts_are, counts)) : null,
     renderConformance(job),
-    digest ? detail("weights_sha256", el("code", {}, digest)) : null,
+    digest ? detail(words.weights, el("code", {}, digest), { title: words.weights_how }) : null,
   ];
 }
 
 /** Return the job's latest metrics. A job with a token budget or an MFU has those and its throughput in words. */
 function listFigures(job) {
   const { token_budget: budget, tokens_trained: trained, tokens_per_second: rate, mfu } = job.metrics;
-  const figures = new Map(listMetrics(job).filter((name) => !splitMetric(name)).map((name) => [name, fact(name, formatMetric(job, name))]));
+  const figures = new Map(listMetrics(job).filter((name) => !splitMetric(name)).map((name) => [name, fact(titleMetric(name), formatMetric(job, name), { title: name })]));
   const hasMfu = mfu > 0 && mfu <= 1; // a program's own metric of this name may be a percentage already
   if (!budget && !hasMfu) return [...figures.values()];
   const counts = [Math.max(trained ?? 0, sumSourceTokens()), budget];
@@ -137,7 +138,7 @@ function listFigures(job) {
 function renderRolloutFigures(job) {
   const names = listMetrics(job).sort(orderMetrics(job));
   const isMain = (name) => (hasRewards(job) ? ["reward"] : ["loss", "kl"]).includes(stripEvaluation(name));
-  const render = (name) => fact(titleMetric(job, name), formatMetric(job, name), { title: name });
+  const render = (name) => fact(titleJobMetric(job, name), formatMetric(job, name), { title: name });
   const others = names.filter((name) => !isMain(name) && name === stripEvaluation(name));
   return [el("div", { className: "figures metrics" }, names.filter(isMain).map(render)), el("div", { className: "figures" }, others.map(render))];
 }
@@ -146,7 +147,7 @@ function showFacts(job) {
   byId("facts").hidden = TERMINAL.includes(job.phase) && !job.steps_total && !listMetrics(job).length;
   patch(byId("facts"), [
     ...(hasRollouts(job) ? renderRolloutFigures(job) : [el("div", { className: "figures metrics" }, listFigures(job))]),
-    el("div", {}, ...progressBar(job), el("small", {}, progressLine(job))),
+    el("div", {}, job.step || job.steps_total ? `${words.step} ` : null, ...progressBar(job), el("small", {}, progressLine(job))),
     el("div", { className: "figures" }, listCounters(job)),
     el("dl", { className: "results" }, listResults(job)),
     job.result?.bitwise_reproducible === false ? el("div", { className: "caution" }, words.not_reproducible) : null,

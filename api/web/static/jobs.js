@@ -8,6 +8,7 @@ import { offerTeams } from "./caller.js";
 import { jobCell, listLabels, priorityCell } from "./tables.js";
 import { offerExample } from "./example.js";
 import { translateMessage } from "./messages.js";
+import { titleMetric } from "./metrics.js";
 import { offerActions, selected, selectJobs, showSelection } from "./selection.js";
 import { siteUrl } from "./urls.js";
 
@@ -28,9 +29,9 @@ const BUILT_IN = new Map(Object.entries({
   duration: { title: words.took_head, className: "number", render: (job) => number(formatTrainingTime(job)), renderSweep: sweepDurationCell },
   owner: { title: `${words.owner} / ${words.team}`, sort: "owner", render: ownerCell },
   priority: { title: words.priority, render: priorityCell },
-  ranks: { title: words.ranks, className: "number", render: (job) => number(ranksOf(job)), renderSweep: emptyCell },
+  ranks: { title: words.ranks, hint: words.ranks_how, className: "number", render: (job) => number(ranksOf(job)), renderSweep: emptyCell },
   rate: { title: words.rate, className: "number", render: (job) => number(formatNumber(job.steps_per_second)), renderSweep: emptyCell },
-  goodput: { title: words.goodput, className: "number", render: (job) => number(formatGoodput(job)), renderSweep: emptyCell },
+  goodput: { title: words.goodput, hint: words.goodput_how, className: "number", render: (job) => number(formatGoodput(job)), renderSweep: emptyCell },
   created: { title: words.created, sort: "created", render: createdCell },
 }));
 const [DATE, TIME] = ["dateStyle", "timeStyle"].map((style) => new Intl.DateTimeFormat(document.documentElement.lang, { [style]: "short" }));
@@ -89,7 +90,7 @@ const countJobs = (sweep, phases) => phases.reduce((sum, phase) => sum + (sweep.
 function sweepNameCell(sweep, job) {
   const count = countJobs(sweep, Object.keys(sweep.jobs));
   const expand = viewButton("sweep", job.trial.sweep, fill(words.table_show_jobs, { count }), { className: "expand" });
-  const best = sweep.best_score === null ? null : el("small", { className: "best" }, `${fill(words.table_best, sweep)} `, el("b", {}, formatNumber(sweep.best_score)));
+  const best = sweep.best_score === null ? null : el("small", { className: "best" }, `${fill(words.table_best, { metric: titleMetric(sweep.metric) })} `, el("b", {}, formatNumber(sweep.best_score)));
   return el("td", { className: "who" }, el("a", { href: sweepUrl(job) }, sweep.name), el("small", {}, `${words.job_sweep} · `, expand), best);
 }
 
@@ -129,15 +130,21 @@ function valueCell(value) {
   return el("td", { className: "number" }, el("span", { className: "value", title: exact }, typeof value === "number" ? formatNumber(value) : exact));
 }
 
-const titleColumn = (name) => name.replace(/^spec\.(shards|shard_batch)$/, (_, field) => nameField(field));
+/** Return a column's {title, hint}. Parameters and spec fields keep the names that they have in a job file. */
+function titleColumn(column) {
+  const name = column.match(/^metrics\.(.+)/)?.[1];
+  if (name) return { title: titleMetric(name), hint: fill(words.metric_column, { name }) };
+  return { title: column.replace(/^spec\.(shards|shard_batch)$/, (_, field) => nameField(field)) };
+}
+
 const describeColumn = (name) => BUILT_IN.get(name) ?? {
-  title: titleColumn(name), sort: name, className: "number", render: (job) => valueCell(job.columns[name]), renderSweep: (_sweep, job) => sweepValueCell(job, name),
+  ...titleColumn(name), sort: name, className: "number", render: (job) => valueCell(job.columns[name]), renderSweep: (_sweep, job) => sweepValueCell(job, name),
 };
 
-function headerCell({ title, sort, className }) {
-  if (!sort) return el("th", { scope: "col", className }, title);
+function headerCell({ title, hint, sort, className }) {
+  if (!sort) return el("th", { scope: "col", className, title: hint }, title);
   const [current] = valuesOf("sort"), direction = current === sort ? "ascending" : current === `-${sort}` ? "descending" : null;
-  return el("th", { scope: "col", className, "aria-sort": direction }, viewButton("sort", current === sort ? `-${sort}` : sort, title));
+  return el("th", { scope: "col", className, title: hint, "aria-sort": direction }, viewButton("sort", current === sort ? `-${sort}` : sort, title));
 }
 
 function showControls() {

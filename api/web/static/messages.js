@@ -53,7 +53,9 @@ export function translateMessage(text, parts = null) {
     return sanitize(render(parts ?? text ?? ""));
   } catch {
     // The English text, or that of a message code from another release.
-    return sanitize(RETIRED_PHRASES.reduce((message, [old, current]) => message.replace(old, current), text ?? ""));
+    const english = RETIRED_PHRASES.reduce((message, [old, current]) => message.replace(old, current), text ?? "");
+    // The other failure kinds, such as NODE_LOST, explain themselves.
+    return sanitize(parts?.values?.outcome === "USER" ? english.replace(/^USER: /, "user error: ") : english);
   }
 }
 

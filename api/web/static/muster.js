@@ -88,7 +88,14 @@ export function statusOf(job) {
 
 export const statusBadge = (job) => el("span", { className: `pill ${statusOf(job)}` }, words[statusOf(job)]);
 export const percent = (share) => (share === null ? "–" : `${(100 * share).toFixed(1)} %`);
-export const formatNumber = (value) => (value === null || value === undefined ? "–" : (Number.isSafeInteger(value) ? value : Number(value.toPrecision(4))).toString());
+/** Format an integer in full, and any other number with four significant digits. */
+export function formatNumber(value) {
+  if (value === null || value === undefined) return "–";
+  if (Number.isSafeInteger(value)) return `${value}`;
+  const rounded = Number(value.toPrecision(4));
+  return Math.abs(rounded) < 1e-4 ? rounded.toExponential() : `${rounded}`;
+}
+
 const compact = new Intl.NumberFormat(document.documentElement.lang, { notation: "compact", maximumSignificantDigits: 4 });
 /** Format a large count in the UI language, such as "12.35B". */
 export const formatCount = (count) => compact.format(count);
@@ -100,9 +107,9 @@ export function formatMetric(job, name) {
 
 /** Return whether a metric measures the model's quality, rather than the training process. */
 export const isResultMetric = (name) => ["reward", "loss"].includes(name) || name.startsWith("eval_");
-const rankMetric = (name) => [name === "reward", name === "eval_reward", name === "loss", isResultMetric(name), name === "gradient_norm", true].indexOf(true);
+const rankMetric = (name) => [name === "reward", name === "eval_reward", name === "loss", name === "eval_loss", isResultMetric(name), name === "gradient_norm", true].indexOf(true);
 
-/** Order metric names: the rewards, the loss, the evaluation results, the gradient norm, and the others. */
+/** Order metric names: the rewards, the losses, the evaluation results, the gradient norm, and the others. */
 export const compareMetrics = (one, other) => rankMetric(one) - rankMetric(other) || (one < other ? -1 : 1);
 
 /** Return the names of a job's metrics in order. The final evaluation may be only in its result. */

@@ -1,19 +1,16 @@
-// What the job page shows of an on-policy job: the titles of its metrics, and one step's sample completions.
+// What the job page shows of an on-policy job: the order of its metrics, and one step's sample completions.
 
 import { fill, words } from "./i18n.js";
 import { attempt, compareMetrics, el, formatNumber, listMetrics, patch, request } from "./muster.js";
 import { sanitize, translateMessage } from "./messages.js";
+import { isEvaluation, stripEvaluation, titleMetric } from "./metrics.js";
 
-const EVALUATION = /^eval_/;
 const ORDER = ["reward", "rewards", "reward_std", "frac_reward_zero_std", "completion_length", "truncated_fraction", "entropy", "kl"];
 const byId = (name) => document.getElementById(name);
 const stepInput = byId("rollouts-step");
 const path = `/v1/jobs/${encodeURIComponent(byId("job").dataset.job)}/rollouts?limit=1`;
 /** The user's step, or null to follow the latest one. */
 let chosenStep = null;
-
-/** Return the training metric that corresponds to a validation metric. Other names stay as they are. */
-export const stripEvaluation = (name) => name.replace(EVALUATION, "");
 
 /** Return whether a job trains on its own completions. */
 export function hasRollouts(job) {
@@ -23,18 +20,14 @@ export function hasRollouts(job) {
 
 export const hasRewards = (job) => listMetrics(job).map(stripEvaluation).includes("reward");
 
-/** Return the title of a metric of an on-policy job. Those that reward functions log keep their names. */
-export function titleMetric(job, name) {
-  if (EVALUATION.test(name)) return fill(words.rollouts_validation, { name: titleMetric(job, stripEvaluation(name)) });
-  if (name.startsWith("rewards/")) return fill(words.rollouts_function, { name: name.slice("rewards/".length) });
-  return name === "loss" && hasRewards(job) ? words.rollouts_policy_loss : words[`rollouts_metric.${name}`] ?? name;
-}
+/** Return the title of a job's metric. With rewards, the loss of an on-policy job is that of its policy. */
+export const titleJobMetric = (job, name) => (name === "loss" && hasRollouts(job) && hasRewards(job) ? words.rollouts_policy_loss : titleMetric(name));
 
 /** Return the comparison that orders an on-policy job's metrics. Without rewards, the loss and the KL divergence lead. */
 export function orderMetrics(job) {
   const order = hasRewards(job) ? ORDER : ["loss", "kl", ...ORDER];
   const rank = (name) => [...order, name].findIndex((each) => [name, stripEvaluation(name).split("/")[0]].includes(each));
-  return (one, other) => rank(one) - rank(other) || Number(EVALUATION.test(one)) - Number(EVALUATION.test(other)) || compareMetrics(one, other);
+  return (one, other) => rank(one) - rank(other) || Number(isEvaluation(one)) - Number(isEvaluation(other)) || compareMetrics(one, other);
 }
 
 function renderCompletion({ text, tokens, is_truncated: isTruncated, rewards, advantage }) {

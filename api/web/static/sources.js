@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { el, formatCount, formatNumber, number, patch, percent, rows } from "./muster.js";
 import { TONES } from "./charts.js";
+import { titleMetric } from "./metrics.js";
 
 const PREFIXES = ["eval_", "source_share/", "source_epochs/", "source_tokens/"];
 const byId = (name) => document.getElementById(name);
@@ -31,7 +32,7 @@ export function splitMetric(name) {
 /** Return the title of a chart from `groupBySource`. */
 export function titleSourceChart(prefix) {
   const titles = { "source_share/": words.source_share_chart, "source_epochs/": words.source_epochs_chart };
-  return titles[prefix] ?? fill(words.by_source, { name: prefix.slice(0, -1) });
+  return titles[prefix] ?? fill(words.by_source, { name: titleMetric(prefix.slice(0, -1)) });
 }
 
 /** Return the lines of the plotted sources by prefix. `metrics` has the points by name. A lone source has no chart. */
@@ -65,7 +66,7 @@ function showTable() {
     ...(hasTokens ? [{ title: words.source_tokens, render: tokenCell }] : []),
     { title: words.source_epochs, render: ({ epochs }) => number(formatNumber(epochs)) },
     ...evaluated.map((name) => ({
-      title: name === "eval_loss" ? words.validation_loss : name, render: (source) => number(source.non_finite[name] ?? formatNumber(source.evaluation[name])),
+      title: titleMetric(name), render: (source) => number(source.non_finite[name] ?? formatNumber(source.evaluation[name])),
     })),
   ];
   const header = columns.map(({ title }) => el("th", { scope: "col", className: "number" }, title));

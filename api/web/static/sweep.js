@@ -5,6 +5,7 @@ import { nameField, renameFields } from "./batch.js";
 import { canChange } from "./caller.js";
 import { showExportWarnings } from "./export_warnings.js";
 import { translateMessage } from "./messages.js";
+import { titleMetric } from "./metrics.js";
 import { attempt, cell, confirm, el, formatNumber, number, patch, poll, request, rows, statusBadge, TERMINAL, timestamp } from "./muster.js";
 import { drawSweep, TONES } from "./sweep_charts.js";
 import { describeCounts, describeGoal, formatValue, ignoreDeleted, showProgress } from "./sweep_text.js";
@@ -106,7 +107,7 @@ function showLeaderboard({ trials, options }, selected) {
   const heading = (title, className) => el("th", { scope: "col", className }, title);
   patch(byId("trials").querySelector("thead"), [el("tr", {},
     heading(words.sweep_select),
-    ...[words.sweep_trial, options.metric, words.step].map((title) => heading(title, "number")),
+    ...[words.sweep_trial, titleMetric(options.metric), words.step].map((title) => heading(title, "number")),
     ...[...fields, words.sweep_state, words.jobs].map((title) => heading(title)),
   )]);
   rows("trials", trials.map((trial) => buildRow(trial, fields, selected.indexOf(trial))), trials.map((trial) => `${trial.number}`));

@@ -43,7 +43,7 @@ def capture(client: Client, url: str, job: str) -> None:
 def main() -> None:
     spec, code = read_spec(DIGITS)
     # Pacing keeps the job running until the capture, and the long window keeps the autoscaler from rescaling first.
-    spec |= {"epochs": 60, "evaluate_every": 0, "pace_ms": 60, "scaling": {"patience": 3600}}
+    spec |= {"epochs": 60, "evaluate_every": 10, "pace_ms": 60, "scaling": {"patience": 3600}}
     spec["conformance"] = "on"  # the benchmarks' service turns it off by default
     with running(cpus=4) as service:
         client = service.client

@@ -53,6 +53,7 @@ TRACK_REQUESTS = """{
 
 `all` includes the folded text, and so does `prose`, which omits code and logs.
 """
+RAW_NAMES = re.compile(r"\bmetrics\.[a-z]+\b|weights_sha256|gradient_norm|tokens_per_second")
 RETIRED_NAMES = re.compile(r"shard_batch|\bshards\b")
 WRONG_PLURAL = re.compile(rf"(?<![\w.,/-])1 (?:{NOUNS})\b|[a-z]\(s\)")
 ENGLISH = re.compile(r"(?:\b[A-Za-z][a-z]*,? ){2,}[a-z]{2,}\b")
@@ -115,6 +116,7 @@ class Visitor:
         assert not texts["banner"] or STALE_DATA.match(texts["banner"]), self.page.url
         assert LEAKED_VALUES.findall(texts["shown"]) == [], self.page.url
         assert RETIRED_NAMES.findall(texts["all"]) == [], self.page.url
+        assert RAW_NAMES.findall(texts["shown"]) == [], self.page.url
         wrong_words = WRONG_PLURAL if self.locale == "en" else ENGLISH
         assert wrong_words.findall(NOT_PROSE.sub("", texts["prose"])) == [], self.page.url
 
@@ -218,7 +220,7 @@ def test_the_job_list_has_one_row_per_sweep(site, visitor):
     expect(sweep.locator("td")).to_contain_text(["Show 6 jobs", "1 failed", "0.125trial 0", "6 / 6 ended", " sec"])
     expect(rows.filter(has_text="bert-finetune")).to_contain_text("1 hr 40 min")  # without its pause of an hour
     expect(rows.filter(has_text="bert-high-lr")).not_to_contain_text("%")
-    expect(sweep.locator(".best")).to_have_text("Best loss 0.125")
+    expect(sweep.locator(".best")).to_have_text("Loss, best: 0.125")
     page.set_viewport_size({"width": 1360, "height": 900})
     assert page.locator("main > .scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
     loss, progress = (sweep.locator(part).first.bounding_box() for part in (".value", "progress"))
@@ -266,7 +268,11 @@ SUMMARIZE_VERDICT = """async (parts) => {
 
 def test_the_job_page_shades_discarded_steps_and_explains_its_markers(site, visitor):
     page = visitor.open(f"/jobs/{site.content.jobs['rolled_back']}")
-    expect(page.locator(".metrics span")).to_have_text(["loss", "eval_accuracy", "eval_loss", "gradient_norm"])
+    titles = ["Loss", "Validation loss", "accuracy (validation)", "Gradient norm"]
+    expect(page.locator(".metrics span")).to_have_text(titles)
+    expect(page.locator("#charts h2")).to_have_text([titles[0], *titles[2:], "Throughput (steps/s)"])
+    expect(page.locator("#charts .legend span")).to_have_text(["Training", "Validation"])
+    expect(page.locator("#facts")).to_contain_text("Samples")
     expect(page.locator("#hyperparameters div")).to_contain_text(["learning_rate0.0003", "<b>模型</b>", "steps300"])
     expect(page.locator("#story")).to_contain_text("65 steps discarded")
     expect(page.locator("#facts")).to_contain_text("Goodput78.3 %")
@@ -285,8 +291,7 @@ def test_the_job_page_shades_discarded_steps_and_explains_its_markers(site, visi
     expect(page.locator("#markers span")).to_have_text(legend)
     expect(page.locator("#checkpoints a").last).to_have_attribute("href", re.compile(r"weights\?checkpoint=100$"))
 
-    tops = [page.locator(".chart").nth(index).bounding_box()["y"] for index in (1, 2)]
-    assert tops[0] < page.locator("#logs").bounding_box()["y"] < tops[1]
+    assert page.locator(".chart").last.bounding_box()["y"] < page.locator("#logged").bounding_box()["y"]
     loss = page.locator(".chart").first
     outline = loss.evaluate("chart => chart.layout.shapes[0].path")
     shaded = [(float(start), float(end)) for start, end in re.findall(r"M([\d.]+),.*?L([\d.]+),0Z", outline)]
@@ -312,8 +317,8 @@ def test_the_job_page_shades_discarded_steps_and_explains_its_markers(site, visi
 
 READ_CURVES = "chart => chart.data.filter(({ name }) => name).map(({ name, x }) => [name, x[0], x.at(-1)])"
 PRETRAINING_TEXTS = {
-    "en": ("Tokens trained1.007T / 1.007T", "Validation loss", "251.7B", "eval_loss by source", "parent"),
-    "zh-CN": ("已训练 token 数1.007万亿 / 1.007万亿", "验证损失", "2517亿", "各数据源的 eval_loss", "父作业"),
+    "en": ("Tokens trained1.007T / 1.007T", "Validation loss", "251.7B", "Validation loss by source", "parent"),
+    "zh-CN": ("已训练 token 数1.007万亿 / 1.007万亿", "验证损失", "2517亿", "验证损失（按数据源）", "父作业"),
 }
 
 
@@ -323,15 +328,17 @@ def test_a_branch_shows_its_tokens_its_sources_and_its_parents_curve(site, visit
     tokens, validation, source_tokens, by_source, parent = PRETRAINING_TEXTS[locale]
     page = visitor.open(f"/jobs/{site.content.jobs['branch']}")
     expect(page.locator(".metrics div")).to_have_text(
-        [tokens, *map(re.compile, ("^Token", r"^MFU3\d\.\d %", "^loss", r"^eval_loss\d", "^learning_rate"))]
+        [tokens, *map(re.compile, ("^Token", r"^MFU3\d\.\d %", "^(Loss|损失)", rf"^{validation}\d", "^(Learn|学习率)"))]
     )
     expect(page.locator("#sources th").last).to_have_text(validation)
     rows = page.locator("#sources tbody tr")
     expect(rows.nth(1).locator("td")).to_have_text([ODD_SOURCE, "25.0 %", source_tokens, "0.48", "1.862"])
-    expect(page.locator(".chart")).to_have_count(9)
+    expect(page.locator(".chart")).to_have_count(8)
 
     loss = page.locator(".chart").first
-    assert loss.evaluate(READ_CURVES) == [["qwen3-8b-trunk", 1, 300], ["qwen3-8b-cooldown", BRANCH_STEP + 1, 240]]
+    curves = loss.evaluate(READ_CURVES)
+    assert curves[:2] == [["qwen3-8b-trunk", 1, 300], ["qwen3-8b-cooldown", BRANCH_STEP + 1, 240]]
+    assert [last for *_, last in curves[2:]] == [300, 240], "their validation curves"
     assert loss.evaluate("chart => chart.layout.shapes.map(({ path }) => path)") == [
         f"M{BRANCH_STEP},0L{BRANCH_STEP},1"
     ]
@@ -343,7 +350,7 @@ def test_a_branch_shows_its_tokens_its_sources_and_its_parents_curve(site, visit
     page.get_by_label("poems", exact=True).check()
     eventually(lambda: ["poems", 20, 240] in sources.evaluate(READ_CURVES))
     page.locator("#view-time").check()
-    assert [name for name, *_ in loss.evaluate(READ_CURVES)] == ["qwen3-8b-cooldown"]
+    assert [name.startswith("qwen3-8b-cooldown") for name, *_ in loss.evaluate(READ_CURVES)] == [True, True]
 
     expect(page.locator("#relatives td")).to_contain_text(["qwen3-8b-trunk", parent, str(BRANCH_STEP)])
     page.locator("#relatives a").click()
@@ -376,8 +383,8 @@ def test_the_deletion_of_a_parent_is_announced_and_its_branch_says_that_curves_a
 
 def test_the_comparison_leads_with_results_and_keeps_anomalies(site, visitor):
     page = visitor.open(list_paths("/compare", site.content)[0])
-    expect(page.locator("#compared th")).to_contain_text(["loss", "eval_accuracy", "eval_loss", "learning_rate"])
+    expect(page.locator("#compared th")).to_contain_text(["Loss", "Validation loss", "accuracy", "learning_rate"])
     expect(page.locator("#markers")).to_contain_text("Anomaly")
     modes = "chart => chart.data.filter(({ name }) => name).map(({ mode }) => mode)"
-    norms = page.get_by_role("img", name="gradient_norm")
+    norms = page.get_by_role("img", name="Gradient norm")
     assert norms.evaluate(modes) == ["lines", "lines+markers"], "only the sampled metric has dots"

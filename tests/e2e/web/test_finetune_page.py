@@ -1,5 +1,6 @@
 """Browser tests of the fine-tuning form and of a job's startup progress, without a cluster."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -141,6 +142,8 @@ def test_the_job_page_follows_startup_progress(site):
         starting = replace(stored.snapshot.job, phase=Phase.LAUNCHING, reason=reason)
         jobs.commit(stored, Decision(starting, None, ()), utc_now())
         expect(page.get_by_text(str(progress.describe()))).to_be_visible(timeout=TIMEOUT_MS)
+    expect(page.locator("#log-hint")).to_contain_text("printed nothing yet")
+    expect(page.locator("#logs")).to_be_hidden()
     page.locator("#language").click()
     expect(page.locator("#reason")).to_contain_text("加载权重（0 / 100 MB）", timeout=TIMEOUT_MS)
 
@@ -187,6 +190,6 @@ def test_an_on_policy_job_leads_with_its_reward_and_shows_completions_by_step(si
     page.locator("#rollouts-latest").click()
     expect(prompt).to_have_text("<i>Q3</i>")
     page.locator(".brand").click()
-    expect(page.locator("#jobs th", has_text="metrics.")).to_have_text(["metrics.reward"])
+    expect(page.locator("#jobs th", has_text=re.compile("奖励|损失"))).to_have_text(["奖励"])
     end(bench, submit(bench), metrics={"loss": 2.5})
-    expect(page.locator("#jobs th", has_text="metrics.")).to_have_text(["metrics.reward", "metrics.loss"])
+    expect(page.locator("#jobs th", has_text=re.compile("奖励|损失"))).to_have_text(["奖励", "损失"])

@@ -120,6 +120,8 @@ def test_only_supported_model_formats_have_links(tabs, tmp_path):
         checkpoints = {"items": [{"number": 1, "step": 4, "at": utc_now().isoformat()}]}
         page.route("**/checkpoints*", lambda route: route.fulfill(json=checkpoints))
         page.goto(f"{url}/jobs/{job}")
+        expect(page.locator("#export-hf")).to_be_visible()
+        assert page.locator("#export-hf").bounding_box()["y"] < page.locator("#facts").bounding_box()["y"]
         with page.expect_download() as download:
             page.get_by_role("link", name="Hugging Face model (.zip)").click()
         assert download.value.suggested_filename == f"job-{job}-hf.zip"
@@ -135,18 +137,26 @@ def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tabs, tmp
         stores = bench.lead()
         error = "\x1b[1;31mValueError\x1b(B\x1b[m"
         known = stores.jobs.load(job)
-        failure = {"kind": "USER", "text": error, "step": 3, "traceback": error}
-        failed = replace(known.snapshot.job, phase=Phase.FAILED, reason=error, failure=failure)
+        frame = "# 6 In file /s/code-0a1b/net.py:33, 15~27\n    return f('<b>')\n           ^~~~~~~~"
+        failure = {"kind": "USER", "text": error, "step": 3, "traceback": f"{error}\n{frame}"}
+        reason = Reason.of("failed", outcome="USER", why=error)
+        failed = replace(known.snapshot.job, phase=Phase.FAILED, reason=reason, failure=failure)
         stores.jobs.commit(known, Decision(failed, None, ()), utc_now())
         lines = [Record("line", 1, 3, text, 0.0) for text in ("\x1b[32m<b>ok\x1b[0m\x1b[K \x1b]0;title\x07", error)]
         stores.bulk.take(job, 1, 2, lines, utc_now())
         page.goto(f"{url}/jobs/{job}")
-        expect(page.locator("#facts")).to_contain_text("loss3down-infgapnanupinf")
+        expect(page.locator("#facts")).to_contain_text("Loss3down-infgapnanupinf")
         page.wait_for_selector(".textpoint text", state="attached")
-        for label, mark in {"down: job -inf": "-inf", "gap: job nan": "nan", "loss: job 3": "inf"}.items():
+        for label, mark in {"down: job -inf": "-inf", "gap: job nan": "nan", "Loss: job 3": "inf"}.items():
             expect(page.get_by_role("img", name=label).locator(".textpoint text")).to_have_text([mark])
-        expect(page.locator("#logs div:visible")).to_have_text([re.compile(r":00\s[AP]M 1/\? <b>ok �]0;title�$")])
-        expect(page.locator("#reason, #failure pre.bad")).to_have_text(["ValueError"] * 2)
+        expect(page.locator("#logs div:visible")).to_have_text(
+            [re.compile(r":00\s[AP]M \[no rank yet] <b>ok �]0;title�$")]
+        )
+        cause = ["user error: ValueError", "In your code: net.py, line 33", "return f('<b>')"]
+        expect(page.locator("#failure > :is(p, pre)")).to_have_text(cause)
+        expect(page.locator("#reason")).to_be_hidden()
+        page.locator("#search").fill("absent")
+        expect(page.locator("#log-hint")).to_have_text("No lines match the filter.")
         page.goto(f"{url}/compare?job={job}&job={other}")
         expect(page.locator("#compared td.number")).to_have_text(["3", "-inf", "nan", "inf", "–", "–", "–", "1"])
 
@@ -190,7 +200,7 @@ def test_an_early_stop_and_the_best_checkpoint_are_shown(tabs, tmp_path):
         stores.jobs.commit(stored, Decision(ended, live(), ()), utc_now())
         stores.bulk.keep(job, [Record("checkpoint", 1, 12345, "", 1.0)], utc_now())
         page.goto(f"{url}/jobs/{job}")
-        expect(page.locator("#facts")).to_contain_text(re.compile("Stopped early.*Step 12345, eval_loss 0.25"))
+        expect(page.locator("#facts")).to_contain_text(re.compile("Stopped early.*Step 12345, Validation loss 0.25"))
         expect(page.locator("#facts")).to_contain_text("12000 applied, 1 skipped, 4 overflowed, 340 rolled back")
         expect(page.locator("#checkpoints")).to_contain_text("12345 (best)")
 
@@ -274,7 +284,7 @@ def test_the_page_of_a_script_shows_what_its_ranks_have_reported(tabs, tmp_path)
         sizes = Event("NOTE", Reason.of("elastic_adopted", workers=2, size=16, batch=32, steps=10))
         page.goto(f"{url}/jobs/{start(bench, ELASTIC, sizes)}")
         expect(page.locator("#hyperparameters")).to_contain_text("global_batch_size32")
-        expect(page.locator("#facts")).to_contain_text("Samples")
+        expect(page.locator("#facts")).not_to_contain_text("Samples")  # it has counted none
 
 
 def test_api_errors_are_shown_in_the_ui_language(tabs, tmp_path):

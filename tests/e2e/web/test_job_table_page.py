@@ -41,7 +41,7 @@ def test_the_view_is_in_the_url_and_bulk_actions_report_refusals(site, locale):
     names = page.locator("#jobs .who a")
     outcome = page.locator("#outcome")
     for order in ([LONG, "bobs"], ["bobs", LONG]):
-        page.locator("#jobs th button", has_text="metrics.loss").click()
+        page.locator("#jobs th button", has_text="Loss" if locale == "en" else "损失").click()
         expect(names).to_have_text([*order, "diverged", "new"])
     assert names.nth(1).bounding_box()["height"] == names.first.bounding_box()["height"]
     page.locator("#picker summary").click()

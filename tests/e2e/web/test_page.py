@@ -84,7 +84,7 @@ def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_
     eventually(lambda: muster.client.drills(job)[0]["ended"], 120)
     (tmp_path / "held").unlink()
     expect(page.locator("#name")).to_contain_text("succeeded", timeout=5 * LIMIT)
-    expect(page.locator("#facts")).to_contain_text("weights_sha256")
+    expect(page.locator("#facts")).to_contain_text("Weights hash")
     expect(page.locator("#facts")).to_contain_text("60 / 60")
     expect(page.locator("#drills")).to_contain_text("passed")
     expect(page.locator("#story")).to_contain_text("each sample used exactly once per epoch")
@@ -275,6 +275,6 @@ def test_time_formats_and_moving_averages(page: Page) -> None:
     assert page.evaluate(PURE) == {
         "clock": [0, 5, 10, 75, 80],  # with a one-minute pause in between
         "smooth": ["4.00", None, "4.00", "1.71"],
-        "own": {"error": "ValueError: bad", "file": "my/net.py", "line": "6", "code": "float(value)"},
+        "own": {"file": "my/net.py", "line": "6", "code": "float(value)"},
         "lasts": ["5 sec", "89 sec", "10 min", "3 hr 20 min", "2 days 7 hr"],
     }

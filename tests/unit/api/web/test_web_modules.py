@@ -5,11 +5,13 @@ import json
 import re
 from graphlib import TopologicalSorter
 
+from api.cli.render import USER_FRAME
 from api.rest.routes.pages import WEB
 from workers.common.jobfolder.aliases import ALIASES
 from workers.common.messages.plurals import MODIFIERS, NOUNS
 from workers.common.messages.reason import MESSAGES
 from workers.common.spec import model
+from workers.numerics.metrics import BUILT_IN_METRICS
 
 SCRIPTS = (WEB / "static").glob("*.js")
 MODULES = {path.name: path.read_text(encoding="utf-8") for path in SCRIPTS if path.name != "plotly.min.js"}
@@ -31,8 +33,16 @@ def test_referenced_ui_strings_exist() -> None:
 
 
 def test_ui_strings_are_translated() -> None:
-    names = {"language", "weights", "form_yaml", "form_device_cpu", "form_device_gpu"}
+    names = {"language", "form_yaml", "form_device_cpu", "form_device_gpu"}
     assert {key for key, (_, chinese) in WORDS.items() if not re.search("[一-鿿]", chinese)} == names
+
+
+def test_every_built_in_metric_has_a_title() -> None:
+    assert {name for name in BUILT_IN_METRICS if f"metric.{name}" not in WORDS} == set()
+
+
+def test_the_page_and_the_cli_find_the_same_user_frames() -> None:
+    assert re.search("USER_FRAME = /(.+)/g;", MODULES["history.js"])[1].replace("\\/", "/") == USER_FRAME.pattern
 
 
 def test_a_noun_after_a_count_can_be_singular() -> None:
