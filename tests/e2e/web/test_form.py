@@ -358,7 +358,7 @@ def test_comparison_shows_weights_and_omits_unset_fields(page: Page, site: tuple
     )
     page.goto(f"{url}/compare?job={one}&job={other}")
     heads = page.locator("#compared th")
-    expect(heads.filter(has_text="weights_sha256")).to_be_in_viewport(ratio=1)
+    expect(heads.filter(has_text="Weights hash")).to_be_in_viewport(ratio=1)
     place = heads.all_inner_texts().index("ranks.max")
     shown = [row.locator("td").nth(place).inner_text() for row in page.locator("#compared tbody tr").all()]
     assert shown == ["–", "3"]

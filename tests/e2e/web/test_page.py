@@ -140,7 +140,7 @@ def check_chart_options(page: Page, job: str) -> None:
     expect(loss).to_contain_text("Time (")
     assert page.url.endswith(f"/jobs/{job}#x=time&log&smooth=0.6")
     assert loss.evaluate("chart => chart.layout.yaxis.type") == "log"
-    marks = "chart => chart.data.at(-1).text?.join().replaceAll('<br>', '') ?? ''"
+    marks = "chart => chart.data.flatMap(({ text }) => text ?? []).join().replaceAll('<br>', '')"
     eventually(lambda: "Ranks: 2 → 1" in loss.evaluate(marks))  # the markers load with the events, after the curve
     assert_accessible(page, "job-done")
     page.set_viewport_size({"width": 390, "height": 800})
@@ -159,7 +159,7 @@ def compare_with_another(muster: Muster, page: Page, job: str) -> None:
     page.get_by_role("link", name="Compare 2 jobs").click()
     expect(page.locator("#compared tbody tr")).to_have_count(2)
     titles = page.locator("#compared th").all_inner_texts()
-    assert (titles[2], titles[titles.index("weights_sha256") + 1]) == ("loss", "seed")
+    assert (titles[2], titles[titles.index("Weights hash") + 1]) == ("Loss", "seed")
     expect(page.locator(".chart .plotly").first).to_be_visible()
     assert_accessible(page, "compare")
 
