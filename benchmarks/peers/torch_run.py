@@ -1,4 +1,4 @@
-"""Launcher for PyTorch baseline scripts, with one local process per rank.
+"""Launcher for PyTorch baseline scripts.
 
 PyTorch is not a dependency of Muster, so it is installed in a separate virtual environment on first use. The
 installation must not overlap with a measurement.
@@ -16,7 +16,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import cache
@@ -103,27 +102,17 @@ def create_environment() -> dict[str, str]:
     return environment
 
 
-def run_torch(script: str, ranks: int, args: Sequence[str], limit: timedelta, **variables: str) -> dict[str, Any]:
-    """Run the script and return the JSON that rank 0 wrote to --out. Raises RuntimeError if a rank fails."""
+def run_torch(script: str, args: Sequence[str], limit: timedelta, **variables: str) -> dict[str, Any]:
+    """Run the script and return the JSON that it wrote to --out. Raises RuntimeError if it fails."""
     with tempfile.TemporaryDirectory(prefix="torch-") as name:
         folder = Path(name)
-        words = [str(python()), script, *args, "--ranks", str(ranks), "--meet", str(folder / "meet")]
-        words += ["--out", str(folder / "out.json")]
+        command = [str(python()), script, *args, "--out", str(folder / "out.json")]
         environment = create_environment() | variables
-        processes = [
-            subprocess.Popen(
-                [*words, "--rank", str(rank)], env=environment, cwd=folder, stderr=subprocess.PIPE, text=True
-            )
-            for rank in range(ranks)
-        ]
-        until = time.monotonic() + limit.total_seconds()
-        try:
-            errors = [process.communicate(timeout=until - time.monotonic())[1] for process in processes]
-        finally:
-            for process in processes:
-                process.kill()
-        if any(process.returncode for process in processes):
-            raise RuntimeError(f"{script} on {ranks} ranks failed: {' '.join(errors)[-2000:]}")
+        ended = subprocess.run(
+            command, env=environment, cwd=folder, stderr=subprocess.PIPE, timeout=limit.total_seconds(), check=False
+        )
+        if ended.returncode:
+            raise RuntimeError(f"{script} failed: {ended.stderr.decode(errors='replace')[-2000:]}")
         found: dict[str, Any] = json.loads((folder / "out.json").read_text(encoding="utf-8"))
         return found
 
@@ -133,4 +122,4 @@ def call_torch(script: Path, *calls: Sequence[object], threads: int = 1, heap: H
     arguments = [f"--calls={json.dumps(calls, default=str)}", f"--threads={threads}"]
     arguments += [] if heap == "default" else ["--keep-heap"]
     variables = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"} if heap == "huge pages" else {}
-    return list(run_torch(str(script), 1, arguments, TIMEOUT, **variables)["results"])
+    return list(run_torch(str(script), arguments, TIMEOUT, **variables)["results"])

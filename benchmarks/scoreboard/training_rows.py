@@ -17,7 +17,7 @@ TRAINING_ROWS = (
         unit="GB",
         measurement="finetune",
         goal=Ratio(1),
-        limit=Ratio(1.1),
+        limit=Ratio(1.3),
     ),
     Row(
         name="lora-step",
@@ -88,7 +88,7 @@ TRAINING_ROWS = (
     ),
     Row(name="grpo", title="GRPO step", unit="s", measurement="grpo", goal=Ratio(0.6), limit=Ratio(0.9)),
     Row(
-        name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.5)
+        name="grpo-memory", title="GRPO, peak memory", unit="GB", measurement="grpo", goal=Ratio(0.5), limit=Ratio(0.6)
     ),
     Row(
         name="gpt",

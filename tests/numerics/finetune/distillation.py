@@ -68,5 +68,5 @@ if __name__ == "__main__":
         request |= {"prompts": [each for each in PROMPTS[:4] for _ in range(job["params"]["group_size"])]}
         request |= {"temperature": TEMPERATURE, "stop_tokens": STOP_TOKENS, "gradients": f"{scratch}/gradients"}
         script = str(FOLDER / "reference_distillation.py")
-        result = run_torch(script, 1, [json.dumps(request)], timedelta(minutes=10))
+        result = run_torch(script, [json.dumps(request)], timedelta(minutes=10))
         save_file(load_file(request["gradients"]) | {"kl": np.array([result["kl"]])}, FIXTURE)

@@ -132,7 +132,7 @@ def test_distillation_lowers_the_held_out_divergence_from_the_teacher(model, tmp
     train_steps(tmp_path / "student", params, 12, 2, 8, execution="eager")
     request = {"student": str(model), "distilled": export_model(tmp_path / "student"), "teacher": params["teacher"]}
     request |= {"prompts": [chat["messages"][:-1] for chat in chats[:32]], "length": 12}
-    found = run_torch(str(FIXTURES / "reference_distillation.py"), 1, [json.dumps(request)], TIMEOUT)
+    found = run_torch(str(FIXTURES / "reference_distillation.py"), [json.dumps(request)], TIMEOUT)
     assert found["after"] <= 0.75 * found["before"]
 
 
