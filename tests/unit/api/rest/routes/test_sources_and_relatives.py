@@ -60,7 +60,7 @@ def test_sources_have_their_latest_values_and_can_be_left_out(bench, monkeypatch
 
     monkeypatch.setattr(read, "connect", lambda: client)
     status = run("status", job)
-    assert status[1].startswith("step 11/20 samples")
+    assert status[1].startswith("step 11/20 ranks")
     assert {
         "tokens 1,234,567,890,123 of 2,000,000,000,000 1,234,568 tokens/s MFU 41.2%",
         "loss 2.5",
