@@ -3,12 +3,16 @@
 import os
 import re
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import version
 
 from service.settings import ROOT
 from workers.compute.device.cpu import cpu_model, numeric_cpu
+
+EXTENSIONS = {"amx_tile": "AMX", "avx512_bf16": "AVX512-BF16", "avx512f": "AVX-512", "avx2": "AVX2"}
+"""The vector extensions that decide which kernels run, newest first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +40,17 @@ def describe_origin() -> Origin:
         commit=run_git("rev-parse", "--short=8", "HEAD"),
         is_dirty=bool(run_git("status", "--porcelain")),
         date=datetime.now(UTC).date().isoformat(),
-        cpu=cpu_model(numeric_cpu()),
+        cpu=name_cpu(numeric_cpu()),
         cores=len(os.sched_getaffinity(0)),
         load=round(os.getloadavg()[0], 2),
         mindspore=version("mindspore"),
     )
+
+
+def name_cpu(entries: Mapping[str, str]) -> str:
+    """Name the CPU of a numeric class, and its newest extension: hypervisors give several generations one name."""
+    present = [name for flag, name in EXTENSIONS.items() if flag in entries["instructions"].split()]
+    return " with ".join([cpu_model(entries), *present[:1]])
 
 
 def format_origin(origin: Origin) -> str:

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks import __main__ as command
 from benchmarks import publish
-from benchmarks.origin import Origin
+from benchmarks.origin import Origin, name_cpu
 from benchmarks.repeats import alternate, alternate_until_stable, estimate_uncertainty
 from benchmarks.scoreboard import elasticity, record, runner
 from benchmarks.scoreboard.cells import Cells, format_cells
@@ -25,6 +25,7 @@ from benchmarks.scoreboard.rows import ROWS
 from benchmarks.scoreboard.verdict import Status, judge_row
 from tests.migrations.releases import LATEST, RELEASE_0_3
 from tests.support.eventually import eventually
+from workers.compute.device.cpu import cpu_class
 
 TIME = Row(name="time", title="Time", unit="s", measurement="any", goal=Ratio(1), limit=Ratio(2), noise=0.5)
 RATE = replace(TIME, goal=9.0, limit=Ratio(0.5), is_higher_better=True)
@@ -140,6 +141,14 @@ def test_rows_of_another_cpu_or_release_are_not_recorded(run, monkeypatch, capsy
     with pytest.raises(SystemExit):
         run("kill", "--record")
     assert capsys.readouterr().err.count("--record needs") == 2
+
+
+@pytest.mark.parametrize(
+    ("flags", "name"),
+    [("avx2", "AMD EPYC with AVX2"), ("avx2 avx512f avx512_bf16", "AMD EPYC with AVX512-BF16"), ("avx", "AMD EPYC")],
+)
+def test_generations_of_one_model_name_are_told_apart(flags, name):
+    assert name_cpu(cpu_class(f"model name : AMD EPYC\nflags : {flags}", "x86_64")) == name
 
 
 def test_listing_the_rows_measures_nothing(run, capsys):
