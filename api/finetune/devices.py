@@ -109,8 +109,7 @@ def _choose_npu_precision(spec: Json, supply: Supply) -> Choice:
     is_named = "compute" in fields.precision.model_fields_set
     if is_named and fields.precision.compute != "bf16":
         return Choice(spec)
-    nodes = [node for node in supply.list_matching(fields) if node.is_alive and node.total.get("NPU")]
-    types = {node.labels.get("npu-type", UNKNOWN_TYPE) for node in nodes}
+    types = _list_npu_types(fields, supply)
     lacking = sorted(name for name in types if name == UNKNOWN_TYPE or npu_lacks_bf16(name))
     in_bf16 = _set_default(spec, "precision", compute="bf16")
     if not lacking:
@@ -124,8 +123,13 @@ def _choose_npu_precision(spec: Json, supply: Supply) -> Choice:
     return Choice(_set_default(spec, "precision", compute="fp32"), (note,))
 
 
+def _list_npu_types(fields: JobFields, supply: Supply) -> set[str]:
+    nodes = [node for node in supply.list_matching(fields) if node.is_alive and node.total.get("NPU")]
+    return {node.labels.get("npu-type", UNKNOWN_TYPE) for node in nodes}
+
+
 def _find_obstacle(fields: JobFields, supply: Supply, team: str) -> Reason | None:
-    """Return why a job on NPUs would be refused, or might never leave the queue."""
+    """Return why a job on NPUs would be refused, would fail at startup, or might never leave the queue."""
     ranks = fields.min_ranks
     if conflict := next(find_device_conflicts(fields, fields.layout), None):
         return conflict[2]
@@ -135,7 +139,19 @@ def _find_obstacle(fields: JobFields, supply: Supply, team: str) -> Reason | Non
         return Reason.of("finetune_npus_short", count=ranks)
     if supply.count_obtainable("NPU", team) < ranks:
         return Reason.of("finetune_npus_reserved", team=team)
-    return None
+    return _find_bf16_obstacle(fields, supply) if fields.precision.compute == "bf16" else None
+
+
+def _find_bf16_obstacle(fields: JobFields, supply: Supply) -> Reason | None:
+    """Return a reason if the job fits only with NPUs that lack bf16. One of an unreported type may have it."""
+    types = _list_npu_types(fields, supply)
+    lacking = set(filter(npu_lacks_bf16, types))
+    if not lacking or types & {UNKNOWN_TYPE, ""}:
+        return None
+    placement = fields.placement.model_copy(update={"device_types": sorted(types - lacking)})
+    if placement.device_types and _fits(fields.model_copy(update={"placement": placement}), supply):
+        return None
+    return Reason.of("finetune_bf16_lacking", types=", ".join(sorted(lacking)))
 
 
 def _describe_device(spec: Json) -> Reason:

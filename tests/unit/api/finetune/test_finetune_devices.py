@@ -136,6 +136,24 @@ def test_bf16_without_npus_runs_on_cpus_and_names_the_cause():
 
 
 @pytest.mark.parametrize(
+    ("supply", "options", "device"),
+    [
+        (cluster("910A"), {}, "cpu"),
+        (autoscaled({"npu-type": "910ProB"}), {}, "cpu"),
+        (cluster("310P3", nodes=[npu_node("910B3", closed=Reason("cordoned"))]), {}, "cpu"),
+        (cluster("910A", "910B3"), {"overrides": ["ranks={initial: 16, min: 16}"]}, "cpu"),
+        (cluster("910A", "910B3"), {"overrides": ["placement.device_types=910"]}, "npu"),
+        (cluster("910A", ""), {}, "npu"),
+        (cluster("910A"), {"device": "npu"}, "npu"),
+    ],
+)
+def test_bf16_runs_on_cpus_if_it_fits_only_with_npus_that_lack_it(supply, options, device):
+    *chosen, codes = choose(supply, precision="bf16", **options)
+    assert chosen == [device, "bf16"]
+    assert "bf16_lacking" in codes
+
+
+@pytest.mark.parametrize(
     ("options", "batch"),
     [
         ({"ranks": 4}, 4),
