@@ -33,12 +33,12 @@ BF16_HASHES = {
     "pretraining": "3b4e5aeebcdbb4579131a9393b45a583ea322166989c39557cdd8b83e4409bb5",
     "DPO": "59380242d335a9542eebf12ac709bd0a1468867d1c3d94d31ac3ac5d37a69584",
     "GRPO": "a96c430db12d6baa1ddeb81a226cf10cc11c7e2559b2f5630f7f7640e3e704a0",
-    "GRPO with latent attention": "3fb615d6525bf67aaa764c0163adab66c012262cc4b7e53cc6b357dbe02d1645",
+    "GRPO with latent attention": "ce179b7f602e372b80a54f9c6b015277317bcf7ec0f86c2c964717a647a9b9cc",
     "distillation": "499cc1324579df204aa49b332385c361f7e9fc20d9d271bb4585d3856d2112f8",
-    "pretraining with experts": "c327bab8e2d8a5ae84b2112534a5e88c5e2638374b516c4474793115d87df178",
+    "pretraining with experts": "cff3158b94f9321b8de38e8c80029de95edd877429d9bda5e16a6636f2ec2cdf",
     "pretraining with DeltaNet": "bfd87c9dead6a5bdab882632f2e59c47590f77591ee2d10905296d293ab5c112",
 }
-"""The same in bf16. They were recorded on one rank, with AVX512-BF16."""
+"""The same in bf16. They were recorded on one rank: those with a sigmoid router with AVX2, others with AVX512-BF16."""
 BF16 = {"precision": {"compute": "bf16"}}
 JOINT = "LoRA", "full", "pretraining"
 """The jobs whose micro-batches share a pass."""

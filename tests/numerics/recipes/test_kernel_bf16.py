@@ -41,3 +41,17 @@ def test_a_frozen_head_gives_an_accurate_gradient_for_a_well_predicted_token(ker
     found, _ = logits.backward([np.array([[1, -1], [1, -1]], np.float32)], *saved)
     expected = weights @ table - table[targets]
     assert np.linalg.norm(found - expected) < 0.1 * np.linalg.norm(expected)
+
+
+def test_a_sigmoid_router_computes_its_logits_in_fp32(kernels):
+    from workers.compute.operators.kernels.operators import KernelOperators
+    from workers.recipes.finetune.models.backends.kernel_functions import KernelFunctions
+
+    rng = np.random.default_rng(0)
+    x = draw(rng, 7, 33)
+    weight = draw(rng, 5, 33)
+    operators = KernelOperators(kernels)
+    expected = x.astype(float) @ weight.T
+    np.testing.assert_allclose(KernelFunctions(operators).project(x, weight), expected, atol=1e-5)
+    [rounded] = operators.project(x, operators.Projection(weight))
+    assert np.abs(rounded - expected).max() > 1e-3, "other projections round these operands"

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from itertools import chain
 
 import numpy as np
@@ -33,6 +34,11 @@ class KernelOperators:
         self.kernels = kernels
         probe_addresses()  # now, because its operators must not be part of a pass
         self._rotations: dict[tuple[bytes, int, float], Array] = {}
+
+    @cached_property
+    def in_fp32(self) -> "KernelOperators":
+        """The same operators without rounding, for the layers that override mixed precision."""
+        return KernelOperators(self.kernels.in_fp32)
 
     def project(self, x: Value, *projections: products.Projection) -> tuple[Value, ...]:
         """Return each projection of x. A half-stored weight is read in 16 bits."""
