@@ -58,11 +58,16 @@ def list_reachable_parameters(root: Any) -> list[Parameter]:
     return traversal.list_parameters()
 
 
-def reaches_hidden_code(roots: Iterable[tuple[str, Any]]) -> bool:
-    """Return whether they reach an operator with Python code that the traversal does not enter, as `constexpr` has."""
+def list_reachable_types(roots: Iterable[tuple[str, Any]]) -> set[type]:
+    """Return the classes that named cells, functions or objects can reach, and those of all that they can reach."""
     traversal = _Traversal(0)
     traversal.run(list(roots))
-    return any(map(_hides_code, traversal.list_types()))
+    return traversal.list_types()
+
+
+def reaches_hidden_code(roots: Iterable[tuple[str, Any]]) -> bool:
+    """Return whether they reach an operator with Python code that the traversal does not enter, as `constexpr` has."""
+    return any(map(_hides_code, list_reachable_types(roots)))
 
 
 def _hides_code(kind: type) -> bool:

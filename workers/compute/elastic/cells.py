@@ -94,8 +94,8 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
 
     is_script_loss = True
     """The script defines how this loss is reduced and scaled, so the rank does not test that."""
-    limits_gradients = False
-    """Whether the backward pass clips or normalizes gradients, so that it needs the script's own scale."""
+    has_nonlinear_backward = False
+    """Whether the backward pass is nonlinear, as one that clips is, so that it needs the script's own scale."""
 
     def __init__(
         self, network: nn.Cell, read_scale: Callable[[], Any] | None, *, sums_all: bool = True, full_size: int = 0
@@ -110,7 +110,7 @@ class ScriptLoss(nn.Cell):  # type: ignore[misc]
 
     def __call__(self, *batch: Tensor) -> Any:
         """Graphs use only `construct`."""
-        if not (is_graph_mode() or self.limits_gradients):
+        if not (is_graph_mode() or self.has_nonlinear_backward):
             set_batch_size(batch[0].shape[0])
         return super().__call__(*batch)
 

@@ -3,13 +3,16 @@
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any
+from typing import Any, NamedTuple
 
 import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.compute.blocks.reachable import is_user_module, list_reachable_types
+from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.observers import is_observing_hook, may_keep_values
+from workers.compute.internals.autograd import Function
 from workers.numerics.policies.loss_scale import find_divisor
 from workers.numerics.state import Array
 
@@ -24,11 +27,22 @@ REGISTRATIONS = (
     (ops.InsertGradientOf, "__init__"),
     (ops.HookBackward, "__init__"),
 )
-TEST_FACTORS = 2.0**20, 2.0**14, 2.0**8
-"""The smaller ones are for gradients that overflow in float16."""
-MARGIN = 1.5
-RANDOM_MARGIN = 1000.0
-"""How much too small a norm must be. The second is for a forward pass that draws random numbers."""
+LARGE_FACTORS = 2.0**40, 2.0**20, 2.0**14, 2.0**8, 2.0**4
+"""Powers of two, which change no rounding. All but the first are for gradients that overflow in float16."""
+SMALL_FACTOR = 2.0**-30
+MAX_TEST_SCALE = 2.0**10
+"""A dynamic loss scale starts so high that gradients overflow."""
+NEGLIGIBLE = 1e-20
+"""Smaller gradients may underflow in float32 if they are multiplied by `SMALL_FACTOR`."""
+MARGIN = 1000.0
+"""By which factor norms must differ if they cannot be equal, because of random numbers or underflow."""
+
+
+class Measurement(NamedTuple):
+    """The result of a test's forward and backward passes."""
+
+    loss: bytes
+    gradients: list[Array]
 
 
 @ms.jit_class
@@ -40,6 +54,8 @@ class _Switch:
         self.is_muted = False
         self.is_testing = False
         """Whether the gradients are a test's, which no hook should record."""
+        self.is_compiled = False
+        """Whether the tested script is in graph mode. `_run_unscaled` then cannot spare a hook the test."""
         self.factor = 1.0
         """By which the rank's backward pass scales the script's gradients."""
 
@@ -80,7 +96,8 @@ def intercept_hooks() -> None:
         state = _HookState()
 
         def run_hook(gradient: Tensor) -> Tensor | None:
-            if _SWITCH.is_muted or state.is_removed or (records and _SWITCH.is_testing):
+            is_spared = observes or (records and not _SWITCH.is_compiled)
+            if _SWITCH.is_muted or state.is_removed or (_SWITCH.is_testing and is_spared):
                 return gradient
             if records and _SWITCH.factor != 1.0:
                 return _run_unscaled(hook_fn, gradient)
@@ -129,28 +146,56 @@ def set_batch_size(samples: int) -> None:
 
 def has_own_backward(network: nn.Cell) -> bool:
     """Return whether the script's code may run in the network's backward pass. The network must have run once."""
-    rules = (getattr(type(cell), "bprop", None) for _, cell in network.cells_and_names())
-    return _SWITCH.has_hooks or any(rule and not rule.__module__.startswith("mindspore.") for rule in rules)
+    return _SWITCH.has_hooks or any(map(_defines_backward, list_reachable_types([("", network)])))
 
 
-def limits_gradients(measure: Callable[[float], tuple[bytes, Array]]) -> bool:
-    """Return whether a backward pass clips or normalizes: a gradient then grows less than the loss does.
+def _defines_backward(kind: type) -> bool:
+    if issubclass(kind, nn.Cell):
+        return is_user_module(getattr(getattr(kind, "bprop", None), "__module__", None))
+    is_operator = issubclass(kind, Function | ops.Primitive)
+    return issubclass(kind, ops.Custom) or (is_operator and is_user_module(kind.__module__))
 
-    `measure` returns the loss, and the norm of each weight's gradient if the loss is multiplied by a factor.
+
+def is_nonlinear(measure: Callable[[float], Measurement], loss_scale: float) -> bool:
+    """Return whether a gradient is not proportional to the loss, as after clipping, a threshold or an added penalty.
+
+    `measure` runs the network with its loss multiplied by a number.
     """
+    scale = min(loss_scale, MAX_TEST_SCALE)
     _SWITCH.is_testing = True
+    _SWITCH.is_compiled = is_graph_mode()
     try:
-        loss, norms = measure(1.0)
-        for factor in TEST_FACTORS:
-            other_loss, scaled = measure(factor)
-            margin = MARGIN if other_loss == loss else RANDOM_MARGIN
-            if np.any((scaled * margin < norms * factor) & np.isfinite(norms)):
+        expected = measure(scale)
+        for factor in LARGE_FACTORS:
+            found = measure(scale * factor)
+            is_finite = all(np.isfinite(each).all() for each in found.gradients)
+            is_half = not is_finite or factor != LARGE_FACTORS[0]
+            if _differ(expected, found, factor, HALF_ROUNDING if is_half else ROUNDING):
                 return True
-            if np.isfinite(scaled).all():
+            if is_finite:
                 break
-        return False
+        # In float16 these gradients underflow to zero, so only what a hook adds can show.
+        return _differ(expected, measure(scale * SMALL_FACTOR), SMALL_FACTOR, ROUNDING, underflows=is_half)
     finally:
         _SWITCH.is_testing = False
+
+
+def _differ(
+    expected: Measurement, found: Measurement, factor: float, rounding: float, *, underflows: bool = False
+) -> bool:
+    """Return whether a finite gradient differs from `factor` times the expected one."""
+    is_repeatable = expected.loss == found.loss and not underflows
+    for one, scaled in zip(expected.gradients, found.gradients, strict=True):
+        other = scaled.astype(np.float64) / factor
+        norm = np.linalg.norm(one.astype(np.float64))
+        other_norm = np.linalg.norm(other)
+        if not np.isfinite(norm + other_norm):
+            continue
+        if is_repeatable and np.linalg.norm(other - one) > rounding * norm + NEGLIGIBLE:
+            return True
+        if norm > NEGLIGIBLE and (other_norm > norm * MARGIN or (other_norm * MARGIN < norm and not underflows)):
+            return True
+    return False
 
 
 @contextmanager

@@ -39,7 +39,7 @@ from workers.compute.elastic.comparison import (
     run_uncompiled,
     write_values,
 )
-from workers.compute.elastic.gradient_hooks import GradientHooks, has_own_backward, limits_gradients
+from workers.compute.elastic.gradient_hooks import GradientHooks, Measurement, has_own_backward, is_nonlinear
 from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
@@ -147,9 +147,9 @@ class CellSplitter:
         outputs, buffers = self._run_network(first)
         others = [] if is_stock else [*batches]
         with silencing():
-            is_limited = has_own_backward(self.network) and self._limits_gradients(first)
+            needs_own_scale = has_own_backward(self.network) and self._has_nonlinear_backward(first)
             split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
-        split.program.network.limits_gradients = is_limited
+        split.program.network.has_nonlinear_backward = needs_own_scale
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -217,22 +217,22 @@ class CellSplitter:
             raise ProgramError(Reason.of("elastic_worker_state", where=self._where, names=abridge(changed)))
         return rebuild_outputs(outputs, zeros), dict.fromkeys(changed, "sum")
 
-    def _limits_gradients(self, batch: Batch) -> bool:
-        """Return whether the backward pass clips or normalizes, even if only later gradients reach its threshold."""
+    def _has_nonlinear_backward(self, batch: Batch) -> bool:
+        """Return whether the backward pass is nonlinear, even if only later gradients reach its threshold."""
         cells = [cell for _, cell in self.network.cells_and_names()]
 
-        def measure(factor: float) -> tuple[bytes, Array]:
+        def measure(factor: float) -> Measurement:
             loss = ScriptLoss(self.network, lambda: factor)
             differentiate = ms.value_and_grad(lambda: flatten_outputs(loss.construct(*batch))[0], None, self._weights)
             with restoring(list(self.network.get_parameters())), _without_dropout(cells):
                 write_values(self._weights, [*map(_displace, read_values(self._weights))])
                 discard_tape()
                 value, gradients = run_uncompiled(differentiate)
-                norms = [np.linalg.norm(cast(each, ms.float32).asnumpy().astype(np.float64)) for each in gradients]
-                return value.asnumpy().tobytes(), np.array(norms)
+                arrays = [cast(each, ms.float32).asnumpy().copy() for each in gradients]
+                return Measurement(value.asnumpy().tobytes(), arrays)
 
         try:
-            return limits_gradients(measure)
+            return is_nonlinear(measure, float(_find_loss_scale(self._cell)))
         except Exception as error:  # noqa: BLE001 - a hook may reject large gradients, which is no reason to refuse the script
             raise_if_fault(error)
             return True

@@ -82,8 +82,8 @@ class Model:
         is_scaled = self.scaler is not None or self.scale != 1.0 or is_script_loss(self.program)
         self.scales_mean = requested_scale != 0.0 and (is_scaled or precision.compute == "fp16")
         """Whether the loss scale is fixed. It then applies to a micro-batch's mean loss during the backward pass."""
-        self._rounds_divisor = not (is_script_loss(self.program) and self.program.network.limits_gradients)
-        """A backward pass that clips must get the gradient of the mean itself, although that division rounds."""
+        self._rounds_divisor = not (is_script_loss(self.program) and self.program.network.has_nonlinear_backward)
+        """A nonlinear backward pass must get the gradient of the mean itself, although that division rounds."""
         self.scaling = None
         if is_scaled or self.scales_mean:
             rounds = self._rounds_divisor
