@@ -18,10 +18,12 @@ DATASET_PREAMBLE = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 DATASET_CALL_STACK = re.compile(
-    r"(?<=Exception thrown from user defined Python function in dataset)\..*^  File [^\n]*\n(?: [^\n]*\n)*",
+    r"(?<=Exception thrown from user defined Python function in dataset)\."
+    r"(?:.*^  File [^\n]*\n(?: [^\n]*\n)*|.*?^- Python Call Stack: *\n-{10,}\n)",  # a filter's error has no frames
     re.MULTILINE | re.DOTALL,
 )
 """What lies between MindSpore's generic message and the exception that a dataset's Python function raised."""
+PYTHON_FRAME = re.compile(r'^  File "([^"\n]+)", line (\d+)', re.MULTILINE)
 NUMPY_2_SYMPTOM = re.compile(
     r"NumPy (1\.x|2\.0)|numpy_2_0|module 'numpy[\w.]*' has no attr|numpy\.dtype size|numpy\._?core"
 )
@@ -61,6 +63,14 @@ def _shorten(value: str | int) -> str:
     # The cause can be in a section of its own, after an empty message.
     text = EMPTY_FIRST_LINE.sub("\n", text.lstrip("\n").rstrip(), count=1).partition("\n\n---")[0]
     return EMPTY_FIRST_LINE.sub(" ", BANNER.sub(r" \1: ", text), count=1)[:MAX_SUMMARY_CHARACTERS]
+
+
+def list_error_frames(error: BaseException) -> list[tuple[str, int | None]]:
+    """Return the file and line of each frame, the innermost last. Those of a dataset function are in the message."""
+    frames = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
+    if stack := DATASET_CALL_STACK.search(str(error)):
+        frames += [(file, int(line)) for file, line in PYTHON_FRAME.findall(stack[0])]
+    return frames
 
 
 def format_traceback(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:

@@ -234,7 +234,7 @@ def main(channel_number: int) -> int:
     DELAYS.handler = channel.report_storage_delay
     try:
         run(channel, work)
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # a dataset function may call sys.exit
         text = log_error(error, work.code)  # before the report, which may cause the host to be terminated
         channel.update_report(state="failed", failure=_failure(error, channel, text))
         return 1

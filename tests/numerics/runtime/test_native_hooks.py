@@ -17,6 +17,7 @@ from workers.compute.internals import (
     adam_kernel,
     branch_threads,
     convolutions,
+    dataset_threads,
     guards,
     linking,
     matmul_kernel,
@@ -35,6 +36,7 @@ pytestmark = pytest.mark.mindspore
 def clear_caches():
     adam_kernel.load_kernel.cache_clear()
     branch_threads._find_import.cache_clear()
+    dataset_threads._find_library.cache_clear()
     matmul_kernel._find_library.cache_clear()
     memory_pool._find_pool.cache_clear()
     scalar_leak.patch_scalar_leak.cache_clear()
@@ -62,6 +64,7 @@ def test_no_hook_or_probe_calls_into_an_unknown_release(monkeypatch):
     assert adam_kernel.load_kernel() is None
     assert not matmul_kernel.probe_primitive()
     assert not convolutions.install_hook.__wrapped__()
+    assert not dataset_threads.can_share_task()
     assert not scalar_leak.patch_scalar_leak()
     assert not memory_pool.align_pool()
     assert memory_pool.read_pool(memory_pool.RESERVED) == 0

@@ -17,10 +17,11 @@ from queue import SimpleQueue
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
 
-from workers.common.error_text import format_traceback
+from workers.common.error_text import format_traceback, list_error_frames
 from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.internals.dataset_threads import SharedDatasetTask
 from workers.compute.script import running
 from workers.compute.script.ending import ScriptEnding
 
@@ -54,6 +55,7 @@ class ScriptThread:
         self._requests = SimpleQueue[Callable[[], Any] | None]()
         self._reply: Future[Any] = Future()
         self._ending = ScriptEnding()
+        self._dataset_task = SharedDatasetTask()
         self._is_aborted = False
         self._refusal: ProgramError | None = None
         self._pid = os.getpid()
@@ -62,6 +64,7 @@ class ScriptThread:
 
     def start(self) -> Any:
         """Run the script. Return the value with which it calls `pause`, or None if it ends first."""
+        self._dataset_task.share()
         before = threading.stack_size(STACK_BYTES)
         try:
             threading.Thread(target=self._run, name=THREAD_NAME, daemon=True).start()
@@ -71,14 +74,22 @@ class ScriptThread:
 
     def pause(self, value: object) -> None:
         """In the script's thread: let the rank continue, and serve its calls until `finish`."""
+        self._dataset_task.share()
         self._reply.set_result(value)
-        while (request := self._requests.get()) is not None:
+        while (request := self._take_turn()) is not None:
             try:
-                self._reply.set_result(request())
+                result = request()
+                self._dataset_task.share()
+                self._reply.set_result(result)
             except BaseException as error:  # noqa: BLE001 - the rank's thread raises it
                 self._reply.set_exception(error)
         if self._is_aborted:
             raise SystemExit(1)  # unlike the callback's own error, `except Exception` does not continue after this
+
+    def _take_turn(self) -> Callable[[], Any] | None:
+        request = self._requests.get()
+        self._dataset_task.share()
+        return request
 
     def refuse(self, why: Reason) -> NoReturn:
         """Fail the job. The script's code waits here until `abort`, so none of its handlers can ignore the refusal."""
@@ -140,11 +151,13 @@ class ScriptThread:
 
     def _request(self, request: Callable[[], Any] | None) -> Any:
         self._reply = Future()
+        self._dataset_task.share()
         self._requests.put(request)
         return self._await_reply()
 
     def _await_reply(self) -> Any:
         error = self._reply.exception()
+        self._dataset_task.share()
         error = self._refusal or error
         if error is None:
             return self._reply.result()
@@ -155,13 +168,12 @@ class ScriptThread:
             raise ProgramError(Reason.of("script_exit", script=running.entry_name(self.argv), code=status))
         raise_if_fault(error)
         print(format_traceback(error, self.folder, is_script=True), end="", file=sys.stderr, flush=True)  # noqa: T201
-        frames = [
-            each for each in traceback.extract_tb(error.__traceback__) if each.filename.startswith(f"{self.folder}/")
-        ]
-        where = self.name_line(frames[-1].filename, frames[-1].lineno) if frames else Reason(self.argv[0])
+        frames = [frame for frame in list_error_frames(error) if frame[0].startswith(f"{self.folder}/")]
+        where = self.name_line(*frames[-1]) if frames else Reason(self.argv[0])
         raise ProgramError(Reason.of("elastic_raised", where=where, why=running.summarize_error(error)))
 
     def _run(self) -> None:
+        self._dataset_task.share()
         self._ending.install()
         asyncio.set_event_loop_policy(_EventLoopPolicy())
         failure = None

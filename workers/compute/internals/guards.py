@@ -34,6 +34,7 @@ THREAD_POOLS = Guard(("*",))
 """Results depend on these hooks. They call nothing in MindSpore, and replace only imports with an exact C++ name."""
 MEMORY_POOL = Guard((*TESTED, "2.10.*"))
 BRANCH_THREADS = Guard(("2.10.*",))
+DATASET_THREADS = Guard(("2.10.*",))
 SCALAR_LEAK = Guard(("2.10.0",))
 """In this release, the redirected method is called only on new addresses, so no custom deleter is overwritten."""
 MATMUL_KERNEL = Guard(("2.10.*",), ("x86_64",))

@@ -219,6 +219,11 @@ FEATURES = (
         is_required=False,
     ),
     Feature(
+        "reporting the errors of an elastic script's data pipelines",
+        probes={"_c_dataengine: gMyTask": "workers.compute.internals.dataset_threads:can_share_task"},
+        is_required=False,
+    ),
+    Feature(
         "resuming the seeded operators of compiled graphs",
         probes={
             "libmindspore_ops_cpu: GetSeed and SetKernelMod": (
