@@ -13,7 +13,7 @@ def clip(gradient):
 
 
 def print_and_clip(gradient):
-    print(gradient.shape)
+    print(gradient.shape)  # noqa: T201
     return gradient.clip(-0.01, 0.01)
 
 
