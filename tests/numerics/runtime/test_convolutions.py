@@ -105,6 +105,24 @@ def test_only_a_network_with_convolutions_is_told_of_the_setting():
     assert list_warnings(plain, nn.SequentialCell(dense)) == ["convolutions_slow"]
 
 
+def test_a_functional_convolution_is_found_but_not_a_layer_with_its_name():
+    class Functional(nn.Cell):
+        def construct(self, x):
+            return ops.conv2d(x, x)
+
+    class Named(nn.Cell):
+        def construct(self, x):
+            return self.conv1d(x)
+
+    plain = SimpleNamespace(convolutions="plain", device="cpu")
+    assert list_warnings(plain, nn.SequentialCell(Functional())) == ["convolutions_slow"]
+    dense = Named()
+    dense.conv1d = nn.Dense(1, 1)
+    function = Named()
+    function.conv1d = ops.conv1d
+    assert (list_warnings(plain, dense), list_warnings(plain, function)) == ([], ["convolutions_slow"])
+
+
 def test_a_job_has_one_hash_on_any_ranks_and_a_reference_without_the_hook(tmp_path):
     code = tmp_path / "code"
     code.mkdir()

@@ -1,5 +1,6 @@
 """The spec's `convolutions`: the choice of a CPU's convolution kernels, its numeric class entry and its warnings."""
 
+import inspect
 import platform
 from collections.abc import Iterable
 
@@ -13,9 +14,12 @@ from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.convolutions import install_hook
 from workers.compute.internals.guards import CONVOLUTIONS
 from workers.numerics.numeric_class import CONVOLUTION_KERNELS
+from workers.snapshot.nodes import nested_code
 
 LAYERS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Conv1dTranspose, nn.Conv2dTranspose, nn.Conv3dTranspose
 OPERATORS = ops.Conv2D, ops.Conv3D, ops.Conv2DTranspose, ops.Conv3DTranspose
+FUNCTIONS = ops.conv1d, ops.conv2d, ops.conv3d, ops.conv3d_transpose
+CALLED_NAMES = frozenset(each.__name__ for each in (*OPERATORS, *FUNCTIONS))
 
 
 def select_convolutions(work: Work) -> dict[str, str]:
@@ -48,6 +52,14 @@ def describe_convolutions(work: Work, roots: Iterable[nn.Cell]) -> tuple[Reason,
 
 
 def _holds_convolution(root: nn.Cell) -> bool:
-    """Also find an operator in a cell's attribute. It cannot find a call of `ops.conv2d`."""
-    values = (value for _, cell in root.cells_and_names() for value in vars(cell).values())
-    return has_convolution_layers(root) or any(isinstance(value, OPERATORS) for value in values)
+    """Also find operators in a cell's attributes, and calls such as `ops.conv2d` in its methods."""
+    return has_convolution_layers(root) or any(_uses_operator(cell) for _, cell in root.cells_and_names())
+
+
+def _uses_operator(cell: nn.Cell) -> bool:
+    if any(isinstance(value, OPERATORS) or id(value) in map(id, FUNCTIONS) for value in vars(cell).values()):
+        return True
+    members = (member for kind in type(cell).__mro__ if kind is not nn.Cell for member in vars(kind).values())
+    methods = filter(inspect.isfunction, map(inspect.unwrap, filter(inspect.isfunction, members)))
+    names = {name for method in methods for code in nested_code(method.__code__) for name in code.co_names}
+    return any(not hasattr(cell, name) for name in names & CALLED_NAMES)  # `self.conv1d` can be any layer
