@@ -302,6 +302,12 @@ def test_a_backward_pass_that_clips_gets_the_scripts_own_gradients_at_any_batch_
     compare_with_plain(tmp_path, "--network clipping --batch-size 6")
 
 
+def test_a_backward_pass_that_is_linear_at_startup_gets_a_note_about_its_scale(tmp_path):
+    run = train_elastic(tmp_path, "--network halving --batch-size 6 --mode pynative")
+    [note] = (note for note in run.reports[0].notes if has_code(note, "elastic_scaled_gradients"))
+    assert "6/8" in note
+
+
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mode", ["graph", "pynative"])
 @pytest.mark.parametrize(

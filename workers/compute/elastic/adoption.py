@@ -35,6 +35,7 @@ from workers.data.arrangement import arrange_data, create_sampling
 from workers.data.feed import Feed
 from workers.data.script_data import WorkerData, divide_data
 from workers.data.seeding import preserving_generators
+from workers.numerics.policies.loss_scale import find_divisor
 from workers.numerics.sampling import Sampling
 from workers.program import Program
 
@@ -85,6 +86,7 @@ def adopt_script(work: Work) -> AdoptedScript:
         program,
         [
             *_list_notes(work, world, splitter),
+            *(_explain_gradient_scale(sampling, call.where) if splitter.assumes_linearity else ()),
             *data.notes,
             *workspace.outside.take_notes(),
             *callbacks.list_notes(split.outputs, split.unknown),
@@ -141,6 +143,12 @@ def _create_reader(work: Work, program: Program) -> tuple[Callable[[int], list[T
 def _list_example_steps(sampling: Sampling) -> list[int]:
     """Return the indices of the first two steps, and of an epoch's last if its batches are smaller."""
     return [0, 1] if len(sampling.list_ids_of_each_size()) == 1 else [0, 1, sampling.steps_per_epoch - 1]
+
+
+def _explain_gradient_scale(sampling: Sampling, where: Reason) -> Iterator[Reason]:
+    """The exact scale would change the bits of every linear hook, so the user is told instead."""
+    if sizes := [len(ids) for ids in sampling.list_ids_of_each_size() if len(ids) != find_divisor(len(ids))]:
+        yield Reason.of("elastic_scaled_gradients", where=where, size=sizes[0], divisor=int(find_divisor(sizes[0])))
 
 
 def _list_notes(work: Work, world: World, splitter: CellSplitter) -> Iterator[Reason]:

@@ -131,6 +131,8 @@ class CellSplitter:
         self.network = self._find_network()
         self._has_forward_state = False
         """Whether a call of the network changes parameters, such as batch statistics."""
+        self.assumes_linearity = False
+        """Whether `split` has found a hook or `bprop` to be linear, which it need not remain."""
         self._refuse_communication()
         self.notes = [*self._list_notes()]
         """How the job differs from the plain script. `split` may add to them."""
@@ -147,9 +149,11 @@ class CellSplitter:
         outputs, buffers = self._run_network(first)
         others = [] if is_stock else [*batches]
         with silencing():
-            needs_own_scale = has_own_backward(self.network) and self._has_nonlinear_backward(first)
+            is_custom = has_own_backward(self.network)
+            needs_own_scale = is_custom and self._has_nonlinear_backward(first)
             split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
         split.program.network.has_nonlinear_backward = needs_own_scale
+        self.assumes_linearity = is_custom and not needs_own_scale
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
