@@ -44,14 +44,19 @@ def test_a_frozen_head_gives_an_accurate_gradient_for_a_well_predicted_token(ker
 
 
 def test_a_sigmoid_router_computes_its_logits_in_fp32(kernels):
+    """The routers in bundles of 0.6.0 ask for that only with `to_float`."""
+    from mindspore import Parameter, float32, nn
+
     from workers.compute.operators.kernels.operators import KernelOperators
     from workers.recipes.finetune.models.backends.kernel_functions import KernelFunctions
 
     rng = np.random.default_rng(0)
     x = draw(rng, 7, 33)
     weight = draw(rng, 5, 33)
+    router, other = (nn.Dense(33, 5, Parameter(weight), has_bias=False) for _ in range(2))
     operators = KernelOperators(kernels)
+    operators.keep_layers_in_fp32(nn.SequentialCell([router.to_float(float32), other]), None)
+    project = KernelFunctions(operators).project
     expected = x.astype(float) @ weight.T
-    np.testing.assert_allclose(KernelFunctions(operators).project(x, weight), expected, atol=1e-5)
-    [rounded] = operators.project(x, operators.Projection(weight))
-    assert np.abs(rounded - expected).max() > 1e-3, "other projections round these operands"
+    np.testing.assert_allclose(project(x, router.weight), expected, atol=1e-5)
+    assert np.abs(project(x, other.weight) - expected).max() > 1e-3, "other projections round these operands"

@@ -174,6 +174,8 @@ def call_build(
         raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error
     if not isinstance(program, Program):
         raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
+    if operators.cpu_kernels and work.precision.compute == "bf16":
+        operators.cpu_kernels.keep_layers_in_fp32(program.network, program.loss)
     hooks.build_metrics = hooks.take_metrics()
     return _protect_names(program, work.execution), hooks
 

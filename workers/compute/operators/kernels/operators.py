@@ -2,12 +2,12 @@
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from itertools import chain
 
 import numpy as np
-from mindspore import Parameter, Tensor
+from mindspore import Parameter, Tensor, nn
 
+from workers.compute.internals.cells import overrides_mixed_precision
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import GateFactors, Kernels
 from workers.kernels.series import compute_cos_sin
@@ -34,15 +34,19 @@ class KernelOperators:
         self.kernels = kernels
         probe_addresses()  # now, because its operators must not be part of a pass
         self._rotations: dict[tuple[bytes, int, float], Array] = {}
+        self._unrounded: dict[int, Parameter] = {}
 
-    @cached_property
-    def in_fp32(self) -> "KernelOperators":
-        """The same operators without rounding, for the layers that override mixed precision."""
-        return KernelOperators(self.kernels.in_fp32)
+    def keep_layers_in_fp32(self, *roots: object) -> None:
+        """Make `project` follow `to_float(float32)`. It recognizes the weights, because decoding calls no cell."""
+        cells = (cell for root in roots if isinstance(root, nn.Cell) for _, cell in root.cells_and_names())
+        layers = filter(overrides_mixed_precision, cells)
+        self._unrounded = {id(weight): weight for layer in layers for weight in layer.get_parameters()}
 
     def project(self, x: Value, *projections: products.Projection) -> tuple[Value, ...]:
         """Return each projection of x. A half-stored weight is read in 16 bits."""
-        return products.Linear(self.kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
+        is_unrounded = any(id(each.weight) in self._unrounded for each in projections)
+        kernels = self.kernels.in_fp32 if is_unrounded else self.kernels
+        return products.Linear(kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
 
     def project_groups(self, x: Value, weights: Sequence[Value], sizes: Sequence[int]) -> Value:
         """Project each group of consecutive rows of x with its own weight. `sizes` has the groups' row counts."""

@@ -11,7 +11,6 @@ class KernelFunctions:
 
     def __init__(self, kernels: Any) -> None:
         self.kernels = kernels
-        self.in_fp32 = getattr(kernels, "in_fp32", kernels)  # a host of 0.6.0 lacks the attribute, and has no bf16
         self.exp = partial(kernels.apply_function, "exp")
         self.sigmoid = partial(kernels.apply_function, "sigmoid")
         self.softplus = partial(kernels.apply_function, "softplus")
@@ -25,8 +24,7 @@ class KernelFunctions:
         return x
 
     def project(self, x: Tensor, weight: Parameter) -> Tensor:
-        """The product of a sigmoid router, which stays in fp32 under mixed precision."""
-        return self.in_fp32.project(x, self.kernels.Projection(weight))[0]
+        return self.kernels.project(x, self.kernels.Projection(weight))[0]
 
     def sum(self, x: Tensor, axis: int | None = None, keepdims: bool = False) -> Tensor:
         if axis is None:
