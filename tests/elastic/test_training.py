@@ -227,6 +227,19 @@ class Scaling(nn.TrainOneStepCell):
 matrices[0].register_hook(lambda gradient: {hook})
 ms.Model(Scaling(nn.WithLossCell(network, loss), optimizer)).train(1, data)
 """
+EXTENDED_MASKING = """
+class Extending(nn.TrainOneStepCell):
+    def forward(self, x, y):
+        return self.network(x, y) + 0.1 * self.weights[-1].square().sum()
+
+    def construct(self, x, y):
+        value, gradients = ms.value_and_grad(self.forward, None, self.weights)(x, y)
+        self.optimizer(self.grad_reducer(gradients))
+        return value
+
+matrices[-1].register_hook(lambda gradient: gradient * ms.ops.eye(*gradient.shape))
+ms.Model(Extending(nn.WithLossCell(network, loss), optimizer)).train(1, data)
+"""
 CLIPPING = "gradient.clamp(-0.05, 0.05)"
 NORMALIZING = "gradient * 1e-3 / gradient.square().sum().sqrt()"
 
@@ -265,8 +278,8 @@ def test_a_clipping_hook_sees_the_loss_scale_in_any_attribute(tmp_path, attribut
     assert not any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
 
 
-def test_a_clipping_hook_under_a_literal_loss_scale_gets_a_warning(tmp_path):
-    project = write_project(tmp_path, SCALED_CLIPPING.format(attribute=1.0, factor=256.0, hook=CLIPPING))
+def test_a_masking_hook_under_an_extended_loss_gets_a_warning(tmp_path):
+    project = write_project(tmp_path, EXTENDED_MASKING)
     run = train_elastic(tmp_path, "--mode pynative", workers=2, project=project)
     assert any(has_code(note, "elastic_hook_on_mean") for note in run.reports[0].notes)
 
@@ -300,6 +313,15 @@ def test_hooks_run_once_and_a_threshold_that_no_worker_reaches_is_followed(tmp_p
 
 def test_a_backward_pass_that_clips_gets_the_scripts_own_gradients_at_any_batch_size(tmp_path):
     compare_with_plain(tmp_path, "--network clipping --batch-size 6")
+
+
+def test_a_backward_pass_that_clips_gets_the_factor_that_the_cell_applies_to_its_loss(tmp_path):
+    compare_with_plain(tmp_path, "--network clipping --cell Averaging --batch-size 6 --mode pynative")
+
+
+def test_a_factor_that_depends_on_the_loss_gets_one_warning_if_the_backward_pass_clips(tmp_path):
+    run = train_elastic(tmp_path, "--network clipping --cell Skipping --mode pynative --epochs 1", conformance="off")
+    assert sum(has_code(each.name, "elastic_varying_scale") for each in run.records) == 1
 
 
 def test_a_backward_pass_that_is_linear_at_startup_gets_a_note_about_its_scale(tmp_path):

@@ -213,6 +213,11 @@ class CellComparison:
         calls = (int(scratch.counts.asnumpy()[CALLS]) - earlier_calls) / (len(samples) * len(amplitudes))
         return Usage(tuple(sorted(unknown)), calls_again, calls)
 
+    def measure_loss_gradient(self) -> float:
+        """Return the gradient that the cell gives each element of its network's first output."""
+        self._run_update(1.0, mutes_hooks=True, amplitudes=AMPLITUDES[-1:])
+        return float(self._stand_in.muster_scratch.output_gradients.asnumpy()[0])
+
     def _run_own(self) -> list[list[Array]]:
         stand_in = self._stand_in
         count = len(self._likes)

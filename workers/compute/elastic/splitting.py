@@ -17,6 +17,7 @@ from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import Reason, abridge
 from workers.compute.cells.modes import STATISTICS
 from workers.compute.cells.silence import silencing
+from workers.compute.device.arrays import read_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.elastic.cells import (
@@ -40,7 +41,7 @@ from workers.compute.elastic.comparison import (
     write_values,
 )
 from workers.compute.elastic.gradient_hooks import GradientHooks, Measurement, has_own_backward, is_nonlinear
-from workers.compute.elastic.supervision import CellRules, UpdateSupervisor, select_outputs
+from workers.compute.elastic.supervision import SCALE_TOLERANCE, CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
 from workers.compute.internals.cells import get_children, has_hooks
@@ -52,7 +53,7 @@ from workers.numerics.state import Array
 from workers.program import BufferKind, Program
 
 SCALE_ATTRIBUTES = "scale_sense", "loss_scale", "sens"
-"""Where training cells keep their loss scale. Another factor changes only what underflows, and what hooks see."""
+"""Where training cells keep their loss scale. In a linear backward pass, another scale changes only underflows."""
 Batch = Sequence[Tensor]
 cast = ops.Cast()
 
@@ -116,6 +117,22 @@ def _create_output(like: Any, mean: Any) -> Any:
     return like if np.float32(like) == mean else type(like)(mean)  # a constant keeps all its digits
 
 
+@dataclass(frozen=True, slots=True)
+class _LossScale:
+    """The gradient of the loss with which a cell starts its network's backward pass: `base` × `factor`."""
+
+    base: Parameter | float
+    factor: float = 1.0
+
+    def read(self) -> float:
+        """Return the present value."""
+        return self.factor * float(read_tensor(self.base).item() if isinstance(self.base, Parameter) else self.base)
+
+    def create_reader(self, divisor: float) -> Callable[[], Any]:
+        """Return a function for the value divided by `divisor`, which a graph can call."""
+        return _create_reader(self.base, divisor / self.factor)
+
+
 class CellSplitter:
     """Splits the cell that `Model.train` would call. `where` names that call."""
 
@@ -131,6 +148,8 @@ class CellSplitter:
         self.network = self._find_network()
         self._has_forward_state = False
         """Whether a call of the network changes parameters, such as batch statistics."""
+        self._is_nonlinear = False
+        """Whether `split` has found that the backward pass needs the script's own scale."""
         self.assumes_linearity = False
         """Whether `split` has found a hook or `bprop` to be linear, which it need not remain."""
         self._refuse_communication()
@@ -150,10 +169,10 @@ class CellSplitter:
         others = [] if is_stock else [*batches]
         with silencing():
             is_custom = has_own_backward(self.network)
-            needs_own_scale = is_custom and self._has_nonlinear_backward(first)
+            self._is_nonlinear = is_custom and self._has_nonlinear_backward(first)
             split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
-        split.program.network.has_nonlinear_backward = needs_own_scale
-        self.assumes_linearity = is_custom and not needs_own_scale
+        split.program.network.has_nonlinear_backward = self._is_nonlinear
+        self.assumes_linearity = is_custom and not self._is_nonlinear
         return replace(split, program=replace(split.program, buffers=buffers))
 
     def list_collectives(self) -> list[Collective]:
@@ -258,11 +277,11 @@ class CellSplitter:
         stand_in = create_stand_in(self.network, self._weights, outputs, first).set_train()
         stand_in.set_grad(self.network.requires_grad)
         _replace_child(self._cell, self.network, stand_in)
-        scale = _find_loss_scale(self._cell)
         last = others[-1]
         keeps_shapes = _have_equal_shapes(first, last) or all(leaf.ndim == 0 for leaf in flatten_outputs(outputs))
         last_outputs = outputs if keeps_shapes else self._run_network(last)[0]
-        comparison = CellComparison(self._cell, stand_in, last, last_outputs, _create_reader(scale, 1))
+        scale = self._measure_scale(stand_in, first, outputs)
+        comparison = CellComparison(self._cell, stand_in, last, last_outputs, scale.create_reader(1))
         agreement = self._compare(comparison, stand_in.muster_scratch)
         if self._workers > 1 and not agreement.mutes_hooks:
             found = self._find_scale_of_hooks(stand_in, last, last_outputs)
@@ -282,29 +301,50 @@ class CellSplitter:
             collective.scratch = update.scratch
         likes = flatten_outputs(outputs)
         rules = CellRules(self._where, agreement, self.network, likes, samples, usage, self._workers, bool(collectives))
-        update.muster_supervisor = UpdateSupervisor(update, rules)
-        read_ratio = _create_reader(scale, loss_scale(update))
-        is_scaled = isinstance(scale, Parameter) or read_ratio() != 1
+        update.muster_supervisor = UpdateSupervisor(update, rules, scale.read if self._is_nonlinear else None)
+        read_ratio = scale.create_reader(loss_scale(update))
+        is_scaled = isinstance(scale.base, Parameter) or read_ratio() != 1
         read_scale = read_ratio if is_scaled else None
-        held = [item for item in list_helper_parameters(self._cell) if item is not scale]
+        held = [item for item in list_helper_parameters(self._cell) if item is not scale.base]
         program = Program(
             ScriptLoss(self.network, read_scale, sums_all=agreement.sums_all, full_size=agreement.full_size),
             lambda _: update,
             (),
             on_gradients=_create_divider(read_ratio, loss_scale(update)),
-            extra_state=_name_uniquely([scale, *held] if isinstance(scale, Parameter) else held),
+            extra_state=_name_uniquely([scale.base, *held] if isinstance(scale.base, Parameter) else held),
         )
         return Split(program, agreement.outputs, update.muster_supervisor, usage.unknown)
 
+    def _measure_scale(self, stand_in: StandIn, batch: Batch, outputs: Any) -> _LossScale:
+        """Return the scale of the rank's backward pass.
+
+        A nonlinear one needs the gradient with which the cell starts it, which may also come from a literal, a mean or
+        a division by the accumulation steps. A linear one keeps the bits that it has with the declared scale.
+        """
+        declared = _LossScale(_find_loss_scale(self._cell))
+        if not self._is_nonlinear:
+            return declared
+        comparison = CellComparison(self._cell, stand_in, batch, outputs, declared.create_reader(1))
+        try:
+            measured = run_uncompiled(comparison.measure_loss_gradient)
+        except Exception as error:  # noqa: BLE001 - the comparison reports the cell's errors
+            raise_if_fault(error)
+            return declared
+        if not (math.isfinite(measured) and measured and declared.read()):
+            return declared
+        candidates = [declared, *map(_LossScale, _list_numbers(self._cell, self._weights))]
+        equal = (each for each in candidates if math.isclose(each.read(), measured, rel_tol=SCALE_TOLERANCE))
+        return next(equal, replace(declared, factor=measured / declared.read()))
+
     def _find_scale_of_hooks(
         self, stand_in: StandIn, batch: Batch, outputs: Any
-    ) -> tuple[Parameter | float, CellComparison, Agreement] | None:
+    ) -> tuple[_LossScale, CellComparison, Agreement] | None:
         """Return a number of the cell that explains the hooks' effect as the loss scale. Warn if there is none.
 
         Otherwise the hooks run again in the update, on the mean gradient, whereas a worker clips only its own.
         """
-        for scale in _list_numbers(self._cell, self._weights):
-            comparison = CellComparison(self._cell, stand_in, batch, outputs, _create_reader(scale, 1))
+        for scale in map(_LossScale, _list_numbers(self._cell, self._weights)):
+            comparison = CellComparison(self._cell, stand_in, batch, outputs, scale.create_reader(1))
             found = run_uncompiled(comparison.compare)
             if isinstance(found, Agreement) and found.mutes_hooks:
                 return scale, comparison, found

@@ -68,6 +68,8 @@ LARGE = 300.0
 HUGE = SMALL * 2**48
 """An element that any threshold clips. It has the mantissa of `SMALL`, and is therefore rounded alike."""
 EXTREME_LOSSES = -1e30, 1e30, np.nan
+SCALE_TOLERANCE = 1e-3
+"""The relative difference up to which two loss scales are equal. It covers rounding in float16."""
 CELL_ERRORS = TypeError, ValueError, AttributeError, LookupError, ArithmeticError, AssertionError
 """What a cell's own code raises, unlike a node's fault."""
 
@@ -159,7 +161,9 @@ class UpdateSupervisor:
     _run: Run
     warn: Callable[[Reason], None]
 
-    def __init__(self, update: CellUpdate, rules: CellRules) -> None:
+    def __init__(self, update: CellUpdate, rules: CellRules, read_scale: Callable[[], float] | None = None) -> None:
+        """`read_scale` returns the loss scale of the rank's backward pass, if that pass is nonlinear."""
+        self._read_scale = read_scale
         self._update = update
         self._scratch = update.scratch
         self._rules = rules
@@ -198,10 +202,22 @@ class UpdateSupervisor:
                 self._try_last_step(begin_trials, list_state(), facts.last_step)
             if self._follows_loss:
                 self._try_each_worker(begin_trials(), facts.records)
+        scale = self._read_scale() if self._read_scale and self.read_step else None  # the update may change it
         with silencing() if self.read_step is None else nullcontext():  # the rank's checks at startup are no steps
             self.means = self._run_checked(gradients)
+        if scale is not None:
+            self._check_scale(scale)
         if not np.isfinite(self.means).all():  # the rank would take them for a damaged state
             write(self._update.outputs, np.nan_to_num(np.insert(self.means, 0, 0), posinf=0, neginf=0))
+
+    def _check_scale(self, scale: float) -> None:
+        """Warn once if the cell has started its backward pass with another gradient than the rank has."""
+        counts, gradients = read_tensors([self._scratch.counts, self._scratch.output_gradients])
+        is_known = counts[BACKWARD_PASSES] and np.isfinite(gradients[0])
+        if is_known and not np.isclose(gradients[0], scale, rtol=SCALE_TOLERANCE, atol=0):
+            self._read_scale = None
+            name = type(self._update.cell).__name__
+            self.warn(Reason.of("elastic_varying_scale", where=self._rules.where, name=name, step=self._step))
 
     def _make_trials(self, trials: "Trials") -> None:
         """Check what the next update would depend on."""
