@@ -324,6 +324,12 @@ def test_a_factor_that_depends_on_the_loss_gets_one_warning_if_the_backward_pass
     assert sum(has_code(each.name, "elastic_varying_scale") for each in run.records) == 1
 
 
+def test_random_operators_do_not_hide_a_branch_that_clips(tmp_path):
+    options = "--network clipping_branch --batch-size 6 --mode pynative --epochs 1"
+    run = train_elastic(tmp_path, options, conformance="off")
+    assert not any(has_code(note, "elastic_scaled_gradients") for note in run.reports[0].notes)
+
+
 def test_a_backward_pass_that_is_linear_at_startup_gets_a_note_about_its_scale(tmp_path):
     run = train_elastic(tmp_path, "--network halving --batch-size 6 --mode pynative")
     [note] = (note for note in run.reports[0].notes if has_code(note, "elastic_scaled_gradients"))

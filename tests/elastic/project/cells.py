@@ -38,6 +38,13 @@ class Inserting(nn.Cell):
         return self.insert(x)
 
 
+class ClippingBranch(Inserting):
+    """Only one of two paths clips, and the forward pass is random."""
+
+    def construct(self, x):
+        return x + self.insert(ops.dropout(x, 0.25))
+
+
 def clip(gradient):
     return ops.clamp(gradient, -0.01, 0.01)
 
@@ -429,6 +436,7 @@ NETWORKS = {
     "batch_norm": lambda: Net(nn.BatchNorm1d(8)),
     "convolving": lambda: Net(Convolving()),
     "clipping": lambda: Net(Inserting(clip)),
+    "clipping_branch": lambda: Net(ClippingBranch(clip)),
     "halving": lambda: Net(Inserting(halve)),
     "dropout": lambda: Net(nn.Dropout(p=0.25)),
     "centering": lambda: Net(Centering()),

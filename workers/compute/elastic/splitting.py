@@ -49,6 +49,8 @@ from workers.compute.internals.helpers import list_helper_parameters, list_helpe
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.optimizers.factory import loss_scale
 from workers.compute.optimizers.lazy_rows import find_sparse_tables, has_lazy_rows
+from workers.compute.rng.substitution import repeating_draws
+from workers.data.seeding import preserving_generators
 from workers.numerics.state import Array
 from workers.program import BufferKind, Program
 
@@ -250,7 +252,8 @@ class CellSplitter:
             with restoring(list(self.network.get_parameters())), _without_dropout(cells):
                 write_values(self._weights, [*map(_displace, read_values(self._weights))])
                 discard_tape()
-                value, gradients = run_uncompiled(differentiate)
+                with preserving_generators(), repeating_draws():  # other draws would hide all but gross differences
+                    value, gradients = run_uncompiled(differentiate)
                 arrays = [cast(each, ms.float32).asnumpy().copy() for each in gradients]
                 return Measurement(value.asnumpy().tobytes(), arrays)
 

@@ -3,9 +3,11 @@
 It covers cells, MindSpore's functions and user functions. The replacements are in dropout.py and replacements.py.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from inspect import signature
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
 from mindspore import nn
@@ -130,6 +132,20 @@ def _replace_primitive(maker: Maker, primitive: Any) -> Callable[..., Any]:
 def replace_eager_operators(shared_generators: Sequence[Any]) -> None:
     """Replace the same primitives in uncompiled code, for the rest of the process."""
     PadV3.__call__ = pad_uncompiled
-    for kind, maker in make_replacements(*shared_generators).items():
+    for kind, call in _list_eager_calls(shared_generators):
+        kind.__call__ = call
+
+
+@contextmanager
+def repeating_draws() -> Iterator[None]:
+    """Let uncompiled random operators draw the same numbers in each such context."""
+    with ExitStack() as stack:
+        for kind, call in _list_eager_calls((HashDropoutOf(0), HashUniform(1), HashNormal(2))):
+            stack.enter_context(patch.object(kind, "__call__", call))
+        yield
+
+
+def _list_eager_calls(generators: Sequence[Any]) -> Iterator[tuple[Any, Callable[..., Any]]]:
+    for kind, maker in make_replacements(*generators).items():
         if kind is not PadV3:
-            kind.__call__ = lambda primitive, *args, maker=maker: _replace_primitive(maker, primitive)(*args)
+            yield kind, lambda primitive, *args, maker=maker: _replace_primitive(maker, primitive)(*args)
