@@ -89,7 +89,11 @@ class PolicyRunner(Runner):
 
     def read_array(self, tensor: Tensor) -> Array:
         """See Runner.read_array."""
-        return read_weight(tensor) if self._kernels is None else to_host(view_tensor(get_storage(tensor)))
+        if self._kernels is None:
+            return read_weight(tensor)
+        array = to_host(view_tensor(get_storage(tensor)))
+        self._kernels.inherit_precision(tensor, array)
+        return array
 
     def _run_policy(self, ids: Array, cache: Any, noise: Noise, is_last: bool) -> Array | None:
         with suppress(StageEnd):

@@ -77,6 +77,14 @@ SELECT_ALL_TOKENS = """
 from workers.program import Context
 Context._allow_token_selection = lambda *_: None
 """
+OVERRIDE_PRECISION = """
+def build(ctx, build=build):
+    from mindspore import float32
+    program = build(ctx)
+    for cell in program.network, program.loss:
+        cell.to_float(float32)
+    return program
+"""
 HIDE_KERNELS = """
 import sys
 if "conformance" in sys.argv[0]:
@@ -170,6 +178,12 @@ def test_bf16_gives_the_recorded_hash_on_any_target_and_layout(tmp_path, name, t
     assert run.reports[0].numeric_class["device"] == "CPU of any model"
     assert not any(list_values(run, "sampler_mismatch"))
     assert "conformance" not in fields or run.result.conformance[0].outcome == "passed"
+
+
+def test_to_float_keeps_the_head_experts_adapters_and_decoding_in_fp32(tmp_path):
+    name = "GRPO with latent attention"
+    run = train_job(name, tmp_path, code=extend_recipe(tmp_path, OVERRIDE_PRECISION), **BF16)
+    assert run.result.weights_sha256 == HASHES[name]
 
 
 @pytest.mark.parametrize("name", ["LoRA", "pretraining"], ids=["frozen table", "trained table"])

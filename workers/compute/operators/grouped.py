@@ -75,6 +75,7 @@ class GroupedLinear(TiledOperator):
     def construct(self, x: Tensor, sizes: Sequence[int] | Tensor, covers_all: bool = False) -> Tensor:
         """Return the products."""
         weights = tuple(get_own_parameters(self).values())
+        first = weights[0]
         is_trained = any(map(needs_gradient, weights))
         result_type = self.dtype if isinstance(sizes, Tensor) else ms.float32
         if not self.is_fused:
@@ -82,6 +83,7 @@ class GroupedLinear(TiledOperator):
             sizes = read_tensor(sizes).tolist() if isinstance(sizes, Tensor) else sizes
         _check_sizes(x.shape, sizes, self.count, self.matrix_shape[1])
         if self.cpu_kernels:
+            self.cpu_kernels.inherit_precision(first, *weights)
             return self.cpu_kernels.project_groups(x, weights, sizes)
         is_empty = not (len(x) if isinstance(sizes, Tensor) else any(sizes))
         if is_empty:

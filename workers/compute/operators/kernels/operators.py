@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from itertools import chain
+from weakref import WeakValueDictionary
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
@@ -34,23 +35,31 @@ class KernelOperators:
         self.kernels = kernels
         probe_addresses()  # now, because its operators must not be part of a pass
         self._rotations: dict[tuple[bytes, int, float], Array] = {}
-        self._unrounded: dict[int, Parameter] = {}
+        self._unrounded: WeakValueDictionary[int, Value] = WeakValueDictionary()
 
     def keep_layers_in_fp32(self, *roots: object) -> None:
-        """Make `project` follow `to_float(float32)`. It recognizes the weights, because decoding calls no cell."""
+        """Make all products follow `to_float(float32)`. It recognizes the weights, because decoding calls no cell."""
         cells = (cell for root in roots if isinstance(root, nn.Cell) for _, cell in root.cells_and_names())
         layers = filter(overrides_mixed_precision, cells)
-        self._unrounded = {id(weight): weight for layer in layers for weight in layer.get_parameters()}
+        self._unrounded.update({id(weight): weight for layer in layers for weight in layer.get_parameters()})
+
+    def inherit_precision(self, weight: Tensor, *views: Value) -> None:
+        """Give the products with views of a weight the precision of those with the weight itself."""
+        if id(weight) in self._unrounded:
+            self._unrounded.update({id(view): view for view in views})
+
+    def _select_kernels(self, *weights: Value) -> Kernels:
+        is_unrounded = any(id(weight) in self._unrounded for weight in weights)
+        return self.kernels.in_fp32 if is_unrounded else self.kernels
 
     def project(self, x: Value, *projections: products.Projection) -> tuple[Value, ...]:
         """Return each projection of x. A half-stored weight is read in 16 bits."""
-        is_unrounded = any(id(each.weight) in self._unrounded for each in projections)
-        kernels = self.kernels.in_fp32 if is_unrounded else self.kernels
-        return products.Linear(kernels, projections).apply(x, *chain(*projections))  # type: ignore[no-any-return]
+        linear = products.Linear(self.kernels, projections, self._select_kernels if self._unrounded else None)
+        return linear.apply(x, *chain(*projections))  # type: ignore[no-any-return]
 
     def project_groups(self, x: Value, weights: Sequence[Value], sizes: Sequence[int]) -> Value:
         """Project each group of consecutive rows of x with its own weight. `sizes` has the groups' row counts."""
-        return products.GroupedProduct(self.kernels, weights, sizes).apply(x, *weights)
+        return products.GroupedProduct(self._select_kernels(*weights), weights, sizes).apply(x, *weights)
 
     def rms_norm(self, x: Value, weight: Value, eps: float) -> Value:
         """Divide each row by its root mean square, and multiply it by `weight`."""
@@ -103,7 +112,7 @@ class KernelOperators:
     def reduce(self, hidden: Tensor, table: Parameter, rows: Tensor, counted: Tensor) -> Sequence[Tensor]:
         """Return each token's logsumexp and its logit at `rows`. Both are zero for a token that is not counted."""
         labels = np.where(read(counted), read(rows), -1).ravel()
-        columns = Logits(self.kernels, table, labels).apply(hidden, table)
+        columns = Logits(self._select_kernels(table), table, labels).apply(hidden, table)
         return columns[:, :1], columns[:, 1:]
 
     def apply_function(self, name: str, x: Value) -> Value:

@@ -1,6 +1,6 @@
 """Projections: x Wᵀ with a bias and a LoRA adapter, and with one weight for each group of rows."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -65,10 +65,16 @@ def multiply(kernels: Kernels, a: Array, b: Array, like: Value) -> tuple[Value, 
 
 
 class Linear(Operation):
-    """Projects one input in several ways. Its inputs are x, and the fields of each `Projection`."""
+    """Projects one input in several ways. Its inputs are x, and the fields of each `Projection`.
 
-    def __init__(self, kernels: Kernels, projections: Sequence[Projection]) -> None:
+    `select` returns the kernels for a weight or an adapter's factors, so that each can have its own precision.
+    """
+
+    def __init__(
+        self, kernels: Kernels, projections: Sequence[Projection], select: Callable[..., Kernels] | None = None
+    ) -> None:
         super().__init__(kernels)
+        self._select = select or (lambda *weights: kernels)
         self._projections = projections
         self._rows = _select_rows(self.joint) if self.joint else None
 
@@ -79,7 +85,7 @@ class Linear(Operation):
         outputs = []
         saved = [x if any(self.wanted[1:]) else None]
         for each in self._projections:
-            y, memory = self._multiply(values, read(each.weight).T, x)
+            y, memory = self._multiply(self._select(each.weight), values, read(each.weight).T, x)
             outputs.append(y)
             if each.bias is not None:
                 memory += read(each.bias)
@@ -88,7 +94,6 @@ class Linear(Operation):
 
     def backward(self, gradients: Sequence[Tensor], *saved: Tensor) -> Gradients:
         """Return the gradient of x, summed over the projections in order, and those of each projection's fields."""
-        kernels = self.kernels
         x, *reduced = saved
         like = gradients[0]
         shape = len(read(like)), self._projections[0].weight.shape[1]
@@ -99,19 +104,20 @@ class Linear(Operation):
         results = [d_x]
         for index, (each, d_y) in enumerate(zip(self._projections, map(read, gradients), strict=True)):
             wanted = Projection(*self.wanted[1 + index * FIELDS :][:FIELDS])
+            kernels = self._select(each.weight)
             if memory is not None:
                 kernels.matmul(d_y, read(each.weight), memory, adds=index > 0, rows=needed)
-            d_weight = self.multiply_rows(d_y, read(x), each.weight) if wanted.weight else None
+            d_weight = self.multiply_rows(d_y, read(x), each.weight, kernels) if wanted.weight else None
             d_bias = self._add_rows(d_y) if wanted.bias else None
             adapter = () if each.a is None else self._differentiate_update(each, wanted, d_y, memory, x, reduced[index])
             results += Projection(d_weight, d_bias, *adapter, scale=None)  # type: ignore[arg-type,misc]
         return results
 
-    def _multiply(self, x: Array, weight: Array, like: Value) -> tuple[Value, Array]:
+    def _multiply(self, kernels: Kernels, x: Array, weight: Array, like: Value) -> tuple[Value, Array]:
         if (rows := self._rows) is None:
-            return multiply(self.kernels, x, weight, like)
+            return multiply(kernels, x, weight, like)
         y, memory = allocate((len(x), weight.shape[1]), like)
-        self.kernels.matmul(x, weight, memory, rows=rows.forward)
+        kernels.matmul(x, weight, memory, rows=rows.forward)
         for copies, originals in rows.copies:
             memory[copies] = memory[originals]
         rows.clear_unneeded(memory)
@@ -127,9 +133,10 @@ class Linear(Operation):
     def _add_update(self, projection: Projection, x: Array, y: Array, like: Value) -> Value:
         """Add the adapter's update to y, and return its scaled A x."""
         source = x if projection.dropped is None else read(projection.dropped)
-        reduced, memory = multiply(self.kernels, source, read(projection.a).T, like)
+        kernels = self._select(projection.a, projection.b)
+        reduced, memory = multiply(kernels, source, read(projection.a).T, like)
         memory *= np.float32(projection.scale)
-        self.kernels.matmul(memory, read(projection.b).T, y, adds=True)
+        kernels.matmul(memory, read(projection.b).T, y, adds=True)
         return reduced
 
     def _differentiate_update(  # noqa: PLR0913
@@ -138,14 +145,15 @@ class Linear(Operation):
         """Return the gradients of A, B and the input after dropout. Without dropout, add to `d_x`."""
         a = read(projection.a)
         source = x if projection.dropped is None else projection.dropped
-        d_reduced = multiply(self.kernels, d_y, read(projection.b), None)[1]
+        kernels = self._select(projection.a, projection.b)
+        d_reduced = multiply(kernels, d_y, read(projection.b), None)[1]
         d_reduced *= np.float32(projection.scale)
         if projection.dropped is None and d_x is not None:
-            self.kernels.matmul(d_reduced, a, d_x, adds=True)
+            kernels.matmul(d_reduced, a, d_x, adds=True)
         return (
-            self.multiply_rows(d_reduced, read(source), projection.a) if wanted.a else None,
-            self.multiply_rows(d_y, read(reduced), projection.b) if wanted.b else None,
-            multiply(self.kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
+            self.multiply_rows(d_reduced, read(source), projection.a, kernels) if wanted.a else None,
+            self.multiply_rows(d_y, read(reduced), projection.b, kernels) if wanted.b else None,
+            multiply(kernels, d_reduced, a, reduced)[0] if wanted.dropped else None,
         )
 
 

@@ -190,10 +190,10 @@ class Operation(ABC):
         is_one_chain = self.joint and count <= self.joint.count * CHAIN  # further chains would be added one by one
         self.add_micro_batches(count, write, out, partial(write, adds=True) if is_one_chain else None)
 
-    def multiply_rows(self, left: Array, right: Array, weight: Tensor) -> Tensor:
+    def multiply_rows(self, left: Array, right: Array, weight: Tensor, kernels: Kernels | None = None) -> Tensor:
         """Return leftᵀ right as a weight's gradient."""
         total, memory = self.allocate_gradient(weight)
-        self.add_row_products(left, right, memory)
+        self.add_row_products(left, right, memory, kernels)
         return total
 
     def allocate_gradient(self, weight: Tensor) -> tuple[Tensor, Array]:
