@@ -319,6 +319,10 @@ def test_a_backward_pass_that_clips_gets_the_factor_that_the_cell_applies_to_its
     compare_with_plain(tmp_path, "--network clipping --cell Averaging --batch-size 6 --mode pynative")
 
 
+def test_a_backward_pass_that_depends_on_the_sign_gets_the_gradient_of_a_negated_loss(tmp_path):
+    compare_with_plain(tmp_path, "--network rectifying --cell Maximizing --mode pynative --epochs 1")
+
+
 def test_a_factor_that_depends_on_the_loss_gets_one_warning_if_the_backward_pass_clips(tmp_path):
     run = train_elastic(tmp_path, "--network clipping --cell Skipping --mode pynative --epochs 1", conformance="off")
     assert sum(has_code(each.name, "elastic_varying_scale") for each in run.records) == 1

@@ -49,6 +49,10 @@ def clip(gradient):
     return ops.clamp(gradient, -0.01, 0.01)
 
 
+def rectify(gradient):
+    return ops.relu(gradient)
+
+
 def halve(gradient):
     return gradient * 0.5
 
@@ -352,6 +356,11 @@ class Averaging(nn.Cell):
         return loss
 
 
+class Maximizing(Averaging):
+    def forward(self, x, y):
+        return -self.network(x, y).mean()
+
+
 class Branching(Clipping):
     """Has a branch after its optimizer, and a forward pass that the compiler merges with the gradient's."""
 
@@ -437,6 +446,7 @@ NETWORKS = {
     "convolving": lambda: Net(Convolving()),
     "clipping": lambda: Net(Inserting(clip)),
     "clipping_branch": lambda: Net(ClippingBranch(clip)),
+    "rectifying": lambda: Net(Inserting(rectify)),
     "halving": lambda: Net(Inserting(halve)),
     "dropout": lambda: Net(nn.Dropout(p=0.25)),
     "centering": lambda: Net(Centering()),
@@ -451,5 +461,5 @@ CELLS |= {
     cell.__name__: cell
     for cell in (Skipping, Averaging, Branching, Guarding, Disagreeing, Hooked, *Late.__subclasses__())
 }
-CELLS |= {cell.__name__: cell for cell in (Reporting, Broadcasting, Retrying, GuardingLater)}
+CELLS |= {cell.__name__: cell for cell in (Reporting, Broadcasting, Retrying, GuardingLater, Maximizing)}
 CELLS["TwoLosses"] = lambda network, loss, optimizer: nn.TrainOneStepCell(TwoLosses(network, loss), optimizer, None)

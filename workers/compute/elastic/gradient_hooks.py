@@ -162,9 +162,7 @@ def is_nonlinear(measure: Callable[[float], Measurement], loss_scale: float) -> 
     `measure` runs the network with its loss multiplied by a number.
     """
     scale = min(loss_scale, MAX_TEST_SCALE)
-    _SWITCH.is_testing = True
-    _SWITCH.is_compiled = is_graph_mode()
-    try:
+    with _testing():
         expected = measure(scale)
         for factor in LARGE_FACTORS:
             found = measure(scale * factor)
@@ -176,6 +174,21 @@ def is_nonlinear(measure: Callable[[float], Measurement], loss_scale: float) -> 
                 break
         # In float16 these gradients underflow to zero, so only what a hook adds can show.
         return _differ(expected, measure(scale * SMALL_FACTOR), SMALL_FACTOR, ROUNDING, underflows=is_half)
+
+
+def depends_on_sign(measure: Callable[[float], Measurement], loss_scale: float) -> bool:
+    """Return whether the negated loss has other than the negated gradients, as if only positive ones pass."""
+    scale = min(loss_scale, MAX_TEST_SCALE)
+    with _testing():
+        return _differ(measure(scale), measure(-scale), -1.0, ROUNDING)
+
+
+@contextmanager
+def _testing() -> Iterator[None]:
+    _SWITCH.is_testing = True
+    _SWITCH.is_compiled = is_graph_mode()
+    try:
+        yield
     finally:
         _SWITCH.is_testing = False
 

@@ -40,7 +40,13 @@ from workers.compute.elastic.comparison import (
     run_uncompiled,
     write_values,
 )
-from workers.compute.elastic.gradient_hooks import GradientHooks, Measurement, has_own_backward, is_nonlinear
+from workers.compute.elastic.gradient_hooks import (
+    GradientHooks,
+    Measurement,
+    depends_on_sign,
+    has_own_backward,
+    is_nonlinear,
+)
 from workers.compute.elastic.supervision import SCALE_TOLERANCE, CellRules, UpdateSupervisor, select_outputs
 from workers.compute.elastic.thread import ScriptThread
 from workers.compute.elastic.world import Collective
@@ -152,6 +158,8 @@ class CellSplitter:
         """Whether a call of the network changes parameters, such as batch statistics."""
         self._is_nonlinear = False
         """Whether `split` has found that the backward pass needs the script's own scale."""
+        self._depends_on_sign = False
+        """Whether the backward pass is linear only for positive factors of the loss."""
         self.assumes_linearity = False
         """Whether `split` has found a hook or `bprop` to be linear, which it need not remain."""
         self._refuse_communication()
@@ -171,7 +179,9 @@ class CellSplitter:
         others = [] if is_stock else [*batches]
         with silencing():
             is_custom = has_own_backward(self.network)
-            self._is_nonlinear = is_custom and self._has_nonlinear_backward(first)
+            self._is_nonlinear = is_custom and self._test_backward(is_nonlinear, first)
+            if is_custom and not (is_stock or self._is_nonlinear):
+                self._depends_on_sign = self._test_backward(depends_on_sign, first)
             split = self._split_stock(outputs) if is_stock else self._split_custom(outputs, first, others, collectives)
         split.program.network.has_nonlinear_backward = self._is_nonlinear
         self.assumes_linearity = is_custom and not self._is_nonlinear
@@ -242,8 +252,8 @@ class CellSplitter:
             raise ProgramError(Reason.of("elastic_worker_state", where=self._where, names=abridge(changed)))
         return rebuild_outputs(outputs, zeros), dict.fromkeys(changed, "sum")
 
-    def _has_nonlinear_backward(self, batch: Batch) -> bool:
-        """Return whether the backward pass is nonlinear, even if only later gradients reach its threshold."""
+    def _test_backward(self, test: Callable[[Callable[[float], Measurement], float], bool], batch: Batch) -> bool:
+        """Return the result of a test for a nonlinear backward pass, or True if the pass fails in it."""
         cells = [cell for _, cell in self.network.cells_and_names()]
 
         def measure(factor: float) -> Measurement:
@@ -258,7 +268,7 @@ class CellSplitter:
                 return Measurement(value.asnumpy().tobytes(), arrays)
 
         try:
-            return is_nonlinear(measure, float(_find_loss_scale(self._cell)))
+            return test(measure, float(_find_loss_scale(self._cell)))
         except Exception as error:  # noqa: BLE001 - a hook may reject large gradients, which is no reason to refuse the script
             raise_if_fault(error)
             return True
@@ -323,9 +333,10 @@ class CellSplitter:
 
         A nonlinear one needs the gradient with which the cell starts it, which may also come from a literal, a mean or
         a division by the accumulation steps. A linear one keeps the bits that it has with the declared scale.
+        One that depends only on the gradient's sign becomes nonlinear if the cell negates its loss.
         """
         declared = _LossScale(_find_loss_scale(self._cell))
-        if not self._is_nonlinear:
+        if not (self._is_nonlinear or self._depends_on_sign):
             return declared
         comparison = CellComparison(self._cell, stand_in, batch, outputs, declared.create_reader(1))
         try:
@@ -333,7 +344,8 @@ class CellSplitter:
         except Exception as error:  # noqa: BLE001 - the comparison reports the cell's errors
             raise_if_fault(error)
             return declared
-        if not (math.isfinite(measured) and measured and declared.read()):
+        self._is_nonlinear |= measured * declared.read() < 0
+        if not (self._is_nonlinear and math.isfinite(measured) and measured and declared.read()):
             return declared
         candidates = [declared, *map(_LossScale, _list_numbers(self._cell, self._weights))]
         equal = (each for each in candidates if math.isclose(each.read(), measured, rel_tol=SCALE_TOLERANCE))
