@@ -20,10 +20,10 @@ def print_and_clip(gradient):
 def test_only_a_proportional_gradient_counts_as_linear():
     from workers.compute.elastic.gradient_hooks import Measurement, is_nonlinear
 
-    def check(hook, dtype):
+    def check(hook, dtype, size=1.0):
         def measure(factor):
             with np.errstate(all="ignore"):
-                return Measurement(b"", [hook((GRADIENT * np.float32(factor)).astype(dtype).astype(np.float32))])
+                return Measurement(b"", [hook((GRADIENT * np.float32(size * factor)).astype(dtype).astype(np.float32))])
 
         return is_nonlinear(measure, 1.0)
 
@@ -32,6 +32,8 @@ def test_only_a_proportional_gradient_counts_as_linear():
         assert check(lambda gradient: gradient + 1e-6, dtype)
         assert check(lambda gradient: gradient + clip(gradient), dtype), "only one branch clips"
         assert check(lambda gradient: gradient * abs(gradient), dtype)
+    assert not check(lambda gradient: gradient * 0.3, np.float16, size=2e-6), "subnormal gradients are inexact"
+    assert check(clip, np.float16, size=2e-6)
     assert check(lambda gradient: np.where(abs(gradient) < 1e-6, 0, gradient), np.float32)
     assert check(lambda gradient: gradient.clip(-1e8, 1e8), np.float32)
 

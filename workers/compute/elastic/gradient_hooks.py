@@ -34,6 +34,8 @@ MAX_TEST_SCALE = 2.0**10
 """A dynamic loss scale starts so high that gradients overflow."""
 NEGLIGIBLE = 1e-20
 """Smaller gradients may underflow in float32 if they are multiplied by `SMALL_FACTOR`."""
+HALF_UNDERFLOW = 2.0**-17
+"""A root-mean-square difference up to this comes from summing gradients that were subnormal in float16."""
 MARGIN = 1000.0
 """By which factor norms must differ if they cannot be equal, because of random numbers or underflow."""
 
@@ -168,19 +170,19 @@ def is_nonlinear(measure: Callable[[float], Measurement], loss_scale: float) -> 
             found = measure(scale * factor)
             is_finite = all(np.isfinite(each).all() for each in found.gradients)
             is_half = not is_finite or factor != LARGE_FACTORS[0]
-            if _differ(expected, found, factor, HALF_ROUNDING if is_half else ROUNDING):
+            if _differ(expected, found, factor, is_half=is_half):
                 return True
             if is_finite:
                 break
         # In float16 these gradients underflow to zero, so only what a hook adds can show.
-        return _differ(expected, measure(scale * SMALL_FACTOR), SMALL_FACTOR, ROUNDING, underflows=is_half)
+        return _differ(expected, measure(scale * SMALL_FACTOR), SMALL_FACTOR, underflows=is_half)
 
 
 def depends_on_sign(measure: Callable[[float], Measurement], loss_scale: float) -> bool:
     """Return whether the negated loss has other than the negated gradients, as if only positive ones pass."""
     scale = min(loss_scale, MAX_TEST_SCALE)
     with _testing():
-        return _differ(measure(scale), measure(-scale), -1.0, ROUNDING)
+        return _differ(measure(scale), measure(-scale), -1.0)
 
 
 @contextmanager
@@ -194,7 +196,7 @@ def _testing() -> Iterator[None]:
 
 
 def _differ(
-    expected: Measurement, found: Measurement, factor: float, rounding: float, *, underflows: bool = False
+    expected: Measurement, found: Measurement, factor: float, *, is_half: bool = False, underflows: bool = False
 ) -> bool:
     """Return whether a finite gradient differs from `factor` times the expected one."""
     is_repeatable = expected.loss == found.loss and not underflows
@@ -204,7 +206,8 @@ def _differ(
         other_norm = np.linalg.norm(other)
         if not np.isfinite(norm + other_norm):
             continue
-        if is_repeatable and np.linalg.norm(other - one) > rounding * norm + NEGLIGIBLE:
+        tolerance = HALF_ROUNDING * norm + HALF_UNDERFLOW * one.size**0.5 if is_half else ROUNDING * norm + NEGLIGIBLE
+        if is_repeatable and np.linalg.norm(other - one) > tolerance:
             return True
         if norm > NEGLIGIBLE and (other_norm > norm * MARGIN or (other_norm * MARGIN < norm and not underflows)):
             return True
