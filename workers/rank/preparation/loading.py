@@ -157,6 +157,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         notes += describe_unused_tensors(program, metadata)
     if is_on_cpu and not work.legacy_numerics:
         notes += describe_thread_limit(work.threads)
+    loss_names = record_loss_names(program)  # `get_root_cells` may rename them
     notes += describe_convolutions(work, get_root_cells(program))
     if is_on_cpu and work.device != "cpu":
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
@@ -166,7 +167,6 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     notes += list_mixture_notes(work, sampling, hooks.mixtures)
     if sampling.is_stream:  # the startup checks read these micro-batches one after another
         feed.announce(range(min(STARTUP_MICRO_BATCHES, work.shards) * work.shard_batch))
-    loss_names = record_loss_names(program)
     return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
 
 
