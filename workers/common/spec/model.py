@@ -550,7 +550,7 @@ class JobFields(Section):
     """Acceptable device types and node labels."""
     threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Threads per rank for matmuls and convolutions; programs use at most 4. The weights depend on this value."""
-    convolutions: protocol.Convolutions = "plain"
+    convolutions: Literal["plain", "optimized"] = "plain"
     """Convolution kernels on x86-64 CPUs. optimized lets oneDNN choose the memory formats, which is faster, and needs
     MindSpore 2.10. The weights depend on this value.
     """

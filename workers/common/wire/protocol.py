@@ -205,7 +205,6 @@ class AnomalyPolicy(msgspec.Struct, frozen=True):
 
 Execution = Literal["graph", "blocks", "eager"]
 """The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
-Convolutions = Literal["plain", "optimized"]
 Conformance = Literal["auto", "on", "off"]
 """Whether a job is compared with plain MindSpore. With auto it is, unless its code is that of a verified example."""
 TransportChoice = Literal["auto", "host", "hccl"]
@@ -275,7 +274,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Rounded up, because hosts of earlier releases cannot decode a fraction."""
     exact_epochs: float | None = None
     threads: int
-    convolutions: Convolutions = "plain"
+    convolutions: Literal["plain", "optimized"] = "plain"
     checkpoint: Cadence
     evaluate_every: int
     eval_on_start: bool = False

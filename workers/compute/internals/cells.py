@@ -65,11 +65,6 @@ def has_backward_hook(cell: nn.Cell) -> bool:
     return bool(vars(cell).get("_lazy_backward_hook"))
 
 
-def overrides_mixed_precision(cell: nn.Cell) -> bool:
-    """Return whether `to_float(float32)` applies to the cell."""
-    return bool(cell.get_flags().get("fp32"))
-
-
 def is_lazily_inlined(cell: nn.Cell) -> bool:
     """Return whether the cell's constructor is decorated with `lazy_inline`."""
     return str(getattr(cell, "cell_init_args", "")).startswith("lazy_inline_")

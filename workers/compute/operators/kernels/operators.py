@@ -8,7 +8,6 @@ from weakref import WeakValueDictionary
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
-from workers.compute.internals.cells import overrides_mixed_precision
 from workers.kernels.arrays import Array
 from workers.kernels.bindings import GateFactors, Kernels
 from workers.kernels.series import compute_cos_sin
@@ -40,7 +39,7 @@ class KernelOperators:
     def keep_layers_in_fp32(self, *roots: object) -> None:
         """Make all products follow `to_float(float32)`. It recognizes the weights, because decoding calls no cell."""
         cells = (cell for root in roots if isinstance(root, nn.Cell) for _, cell in root.cells_and_names())
-        layers = filter(overrides_mixed_precision, cells)
+        layers = (cell for cell in cells if cell.get_flags().get("fp32"))
         self._unrounded.update({id(weight): weight for layer in layers for weight in layer.get_parameters()})
 
     def inherit_precision(self, weight: Tensor, *views: Value) -> None:
