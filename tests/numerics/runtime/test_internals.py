@@ -19,8 +19,10 @@ if "workers.compute.internals.selftest" in sys.orig_argv:
     sys.modules["mindspore.dataset.transforms.py_transforms_util"] = None
     sys.modules["workers.compute.internals.deferral"] = None
     ms._c_expression.run_backward = lambda outputs, gradients, keeps, creates, leaves, **options: leaves
-    load = ctypes.CDLL
-    ctypes.CDLL = lambda name, *args, **kwargs: load(None if "libnnacl" in str(name) else name, *args, **kwargs)
+    load = ctypes.CDLL.__init__
+    ctypes.CDLL.__init__ = lambda self, name, *args, **kwargs: load(
+        self, None if "libnnacl" in str(name) else name, *args, **kwargs
+    )
 """
 BROKEN = {
     "mindspore.dataset.transforms.py_transforms_util.random_order": "transforms",
