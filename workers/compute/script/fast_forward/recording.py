@@ -252,13 +252,14 @@ class Recording:
             tape.distrust(compact("heard_resume_other_state", path))
         for path in heap.generators.keys() & saved["generator_objects"].keys():
             heap.generators[path].set_state(ms.Tensor(saved["generator_objects"][path]))
+        # Before the check, because they may still hold the cells of an earlier phase, which a capture has released.
+        self._keep_parameters(heap, saved["tensors"])
+        self.networks = _select_networks(heap.cells)
         self._check_python(saved)
         self._batches.write_generators(saved["generators"])
         if not self._graphs.kernels.write(saved["kernels"]):
             tape.distrust(compact("heard_resume_other_kernels"))
         self._reads.continue_clocks(saved["clocks"])
-        self._keep_parameters(heap, saved["tensors"])
-        self.networks = _select_networks(heap.cells)
         calls.sites = {site: Site(**facts) for site, facts in saved["sites"].items()}
         calls.step = saved["step"]
         tape.is_playing = False
