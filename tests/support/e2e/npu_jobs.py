@@ -71,7 +71,7 @@ class GatedJob:
             has_trained = job["generation"] == last["number"] > after and job["step"] > last["from_step"]
             return has_shape and has_trained and last
 
-        self.generation = eventually(find_generation, 180)
+        self.generation = self._wait(find_generation)
         return self.generation
 
     def list_ranks(self):
@@ -135,8 +135,11 @@ class GatedJob:
             rows = self.client.rows(self.id, "generations")
             return next((row for row in rows if row["number"] == self.generation["number"] and row["outcome"]), None)
 
+        return self._wait(find_end)
+
+    def _wait(self, check):
         try:
-            return eventually(find_end, 180)
+            return eventually(check, 180)
         except AssertionError as error:
             error.add_note(self._describe())
             raise
