@@ -157,10 +157,10 @@ def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits, lea
     device = job.lose_device()
     assert has_code(wait_quarantine(muster)["closed"], "device_failed", device=f"NPU {device}")
     assert_reports_failed_device(muster, device)
-    job.wait_recovery(1)
     muster.node.repair()
     reopen_node(muster)
-    job.wait_recovery()
+    job.wait_recovery()  # a replacement may have started on another device before the telemetry showed the fault
+    assert [len(row["hosts"]) for row in lived(muster, job.id)[-3:]] == [2, 1, 2]
     assert survivor in job.list_ranks()
 
     job.inject("flip", kernel="aclnnMm")
