@@ -9,6 +9,7 @@ agree.
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,15 +17,16 @@ import numpy as np
 
 from benchmarks.peers.torch_run import PEERS, call_torch
 from benchmarks.recipe_jobs import group_metrics, share_fork_server
-from benchmarks.repeats import alternate
+from benchmarks.repeats import alternate_until_stable
 from benchmarks.report import Json
 from benchmarks.scoreboard.model import Request, Result
 from benchmarks.scoreboard.own_model import wait_for_step
+from benchmarks.scoreboard.rows import ROWS
 from service.settings import ROOT
 from workers.local import LocalRun
 
 PROGRAM = ROOT / "benchmarks" / "programs" / "resnet18"
-ROUNDS = 2
+ROUNDS = range(4, 11)
 STEPS = 8
 WARM_UP_STEPS = 2
 BATCH_SIZE = 32
@@ -64,13 +66,12 @@ def run_pytorch() -> Run:
 
 
 def measure(request: Request) -> Iterator[Result]:
-    """Run both trainers in turns."""
+    """Run both trainers in turns, until their ratio is stable."""
+    runs = {"Muster": lambda: run_muster(request.scratch), "PyTorch": run_pytorch}
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, [min(cores)])
     try:
-        theirs, ours = alternate(
-            {"PyTorch": run_pytorch, "Muster": lambda: run_muster(request.scratch)}, ROUNDS
-        ).values()
+        ours, theirs = alternate_until_stable(runs, attrgetter("seconds"), ROWS["resnet"].tolerance, ROUNDS).values()
     finally:
         os.sched_setaffinity(0, cores)
     error = float(np.abs(np.subtract(ours[0].losses, theirs[0].losses)).max())

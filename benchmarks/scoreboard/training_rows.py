@@ -105,6 +105,7 @@ TRAINING_ROWS = (
         measurement="resnet",
         goal=Ratio(1),
         limit=Ratio(1.25),
+        tolerance=0.05,
     ),
     Row(
         name="npu-host",
