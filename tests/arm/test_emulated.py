@@ -56,7 +56,8 @@ def test_the_self_test_finds_the_private_interfaces():
     output = subprocess.check_output([PYTHON, "-m", "workers.compute.internals.selftest"], cwd=ROOT, text=True)
     assert END in output.splitlines()
     missing = [interface for interface, _, _ in parse_findings(output)]
-    assert missing == ["libdnnl: the matmul primitive in an audited release"], "that one is used only on x86-64"
+    only_on_x86 = "libdnnl: the matmul primitive", "libmindspore_ops_cpu: oneDNN's primitives"
+    assert missing == [f"{name} in an audited release" for name in only_on_x86]
 
 
 @pytest.mark.parametrize(("python", "machine"), [(PYTHON, "aarch64"), (sys.executable, "x86_64")], ids=["arm", "x86"])
