@@ -1,10 +1,15 @@
 """Error text for users: summaries of MindSpore's multi-section messages, and tracebacks without Muster's frames."""
 
+import dis
+import linecache
 import os
 import re
 import sys
 import traceback
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from types import CodeType
 
 from workers.common.errors import ProgramError, UnfitNode, WorkerError
 from workers.common.messages.reason import NOTHING, Reason, map_arguments, parts_of
@@ -34,6 +39,9 @@ GRAPH_FRAME = re.compile(r"^# (?:\d+ )?In file (.+)\n(?: {2,}.*\n)*", re.MULTILI
 """A frame of a compiled graph in MindSpore's message, with its source lines."""
 ELASTIC_FOLDER = re.compile(r'(?:File "|In file )([^"\n]*/script-\w+(?:/up)+/files/)')
 """A frame in the copy of the code folder in which an elastic script runs."""
+UNDEFINED_NAME = re.compile(
+    r"^NameError: The name '(\w+)' is not defined, or not supported in graph mode", re.MULTILINE
+)
 IMPORT_MACHINERY = re.compile(r"^<frozen (importlib|runpy)|/importlib/__init__\.py$")
 
 
@@ -84,6 +92,9 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     full = "".join(trace.format())
     copy = None if isinstance(error, WorkerError) else ELASTIC_FOLDER.search(full)  # a refusal names its own line
     folder = copy[1] if copy else f"{code}/"
+    if frame := _locate_undefined_name(full, folder):
+        trace.__notes__ = [*(trace.__notes__ or ()), frame]
+        full = "".join(trace.format())
     # MindSpore's errors from a compiled graph name the user's file in their message only.
     involves_user_code = is_script or folder in full
     if isinstance(error, ProgramError):
@@ -102,6 +113,31 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
         trace = trace.__cause__
     _drop_muster_frames(trace, folder)
     return GRAPH_FRAME.sub(lambda frame: "" if _is_muster_file(frame[1], folder) else frame[0], "".join(trace.format()))
+
+
+def _locate_undefined_name(text: str, folder: str) -> str:
+    """Return a graph frame for the use of an undefined name, or "". MindSpore names only the function's callers."""
+    if not (undefined := UNDEFINED_NAME.search(text)):
+        return ""
+    uses = []
+    for file in [each for each in linecache.cache if each.startswith(folder)]:  # the compiler has read these
+        with suppress(SyntaxError):  # then it is not the file that Python has imported
+            module = compile("".join(linecache.getlines(file)), file, "exec", dont_inherit=True)
+            is_defined = undefined[1] in module.co_names
+            uses += [(is_defined, file, line) for line in _list_global_reads(module, undefined[1])]
+    if not uses:
+        return ""
+    _, file, line = min(uses)
+    return f"# In file {file}:{line}\n        {linecache.getline(file, line).strip()}"
+
+
+def _list_global_reads(code: CodeType, name: str) -> Iterator[int]:
+    """Yield the lines in which the functions within `code` read a global variable."""
+    for each in dis.get_instructions(code):
+        if isinstance(each.argval, CodeType):
+            yield from _list_global_reads(each.argval, name)
+        elif each.opname == "LOAD_GLOBAL" and each.argval == name and each.positions and each.positions.lineno:
+            yield each.positions.lineno
 
 
 def _is_muster_file(file: str, folder: str) -> bool:

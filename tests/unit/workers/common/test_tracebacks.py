@@ -1,5 +1,6 @@
 """Tracebacks omit Muster's frames for a user's error, and keep them for Muster's own."""
 
+import linecache
 import logging
 import re
 from pathlib import Path
@@ -66,6 +67,22 @@ def test_a_users_error_shows_only_user_and_library_frames(user, own, files):
 )
 def test_an_internal_error_keeps_all_frames(user, own):
     assert list_files(format_traceback(catch(user, own), "/job"))[0] == "caller.py"
+
+
+def test_an_undefined_name_in_a_graph_gets_the_line_that_reads_it(tmp_path):
+    sources = {
+        "constants.py": "scale = 2\ndef double(x):\n    return x * scale\n",
+        "data.txt": "not ( Python",
+        "net.py": "class Net:\n    def __init__(self, scale):\n        self.scale = scale\n"
+        "    def construct(self, x):\n        return x * scale\n",
+    }
+    for name, source in sources.items():
+        (tmp_path / name).write_text(source)
+        linecache.getlines(str(tmp_path / name))
+    message = "The name 'scale' is not defined, or not supported in graph mode."
+    error = catch("", f"(_ for _ in ()).throw(NameError({message!r}))")
+    frame = f"# In file {tmp_path}/net.py:5\n        return x * scale"
+    assert format_traceback(error, tmp_path) == f"NameError: {message}\n{frame}\n"
 
 
 def test_a_compiler_error_in_user_code_shows_only_user_frames_of_the_graph():
