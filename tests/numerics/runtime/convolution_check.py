@@ -134,7 +134,7 @@ def fall_back():
     sys.stdout.write("after the probe\n")
     sys.stdout.flush()
     total = nn.Conv2d(16, 16, 1, weight_init="ones")(Tensor(np.ones((1, 16, 2, 2), np.float32))).sum()
-    return entry, [*map(kind_of, describe_convolutions(WORK, []))], float(total)
+    return entry, [*map(kind_of, describe_convolutions(WORK, [], list))], float(total)
 
 
 if __name__ == "__main__":

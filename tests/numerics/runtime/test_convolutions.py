@@ -12,6 +12,7 @@ from mindspore import nn, ops
 from tests.support.fork_servers import SERVERS
 from tests.support.ranks.forked import run_module
 from workers.common.messages.reason import kind_of
+from workers.compute.blocks.reachable import list_reachable_functions
 from workers.compute.device import convolutions, cpu
 from workers.compute.internals.convolutions import install_hook
 from workers.local import run_local
@@ -72,7 +73,7 @@ def test_a_hook_that_fails_its_probe_is_not_installed_and_changes_the_numeric_cl
 
 
 def list_warnings(work, *cells):
-    return [*map(kind_of, convolutions.describe_convolutions(work, cells))]
+    return [*map(kind_of, convolutions.describe_convolutions(work, cells, list_reachable_functions))]
 
 
 @pytest.mark.parametrize(
@@ -105,6 +106,17 @@ def test_only_a_network_with_convolutions_is_told_of_the_setting():
     assert list_warnings(plain, nn.SequentialCell(dense)) == ["convolutions_slow"]
 
 
+CONVOLVE = ops.Conv2D(1, 1)
+
+
+def call_function(x):
+    return ops.conv2d(x, x)
+
+
+def call_operator(x):
+    return CONVOLVE(x, x)
+
+
 def test_a_functional_convolution_is_found_but_not_a_layer_with_its_name():
     class Functional(nn.Cell):
         def construct(self, x):
@@ -114,8 +126,17 @@ def test_a_functional_convolution_is_found_but_not_a_layer_with_its_name():
         def construct(self, x):
             return self.conv1d(x)
 
+    class WithHelper(nn.Cell):
+        def construct(self, x):
+            return call_function(x)
+
+    class WithGlobalOperator(nn.Cell):
+        def construct(self, x):
+            return call_operator(x)
+
     plain = SimpleNamespace(convolutions="plain", device="cpu")
-    assert list_warnings(plain, nn.SequentialCell(Functional())) == ["convolutions_slow"]
+    for kind in (Functional, WithHelper, WithGlobalOperator):
+        assert list_warnings(plain, nn.SequentialCell(kind())) == ["convolutions_slow"], kind
     dense = Named()
     dense.conv1d = nn.Dense(1, 1)
     function = Named()

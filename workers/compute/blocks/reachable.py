@@ -12,7 +12,7 @@ import random
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import cache, cached_property, partial
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -56,6 +56,11 @@ def list_reachable_parameters(root: Any) -> list[Parameter]:
     traversal = _Traversal(0)
     traversal.run([("", root)])
     return traversal.list_parameters()
+
+
+def list_reachable_functions(cells: Iterable[nn.Cell]) -> Sequence[Callable[..., Any]]:
+    """Return the user's functions and methods that these cells may call."""
+    return capture_state(("", cell) for cell in cells).functions
 
 
 def list_reachable_types(roots: Iterable[tuple[str, Any]]) -> set[type]:

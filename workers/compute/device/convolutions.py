@@ -1,8 +1,8 @@
 """The spec's `convolutions`: the choice of a CPU's convolution kernels, its numeric class entry and its warnings."""
 
-import inspect
 import platform
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import mindspore as ms
 from mindspore import nn, ops
@@ -20,6 +20,8 @@ LAYERS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Conv1dTranspose, nn.Conv2dTranspose
 OPERATORS = ops.Conv2D, ops.Conv3D, ops.Conv2DTranspose, ops.Conv3DTranspose
 FUNCTIONS = ops.conv1d, ops.conv2d, ops.conv3d, ops.conv3d_transpose
 CALLED_NAMES = frozenset(each.__name__ for each in (*OPERATORS, *FUNCTIONS))
+ListFunctions = Callable[[Sequence[nn.Cell]], Iterable[Callable[..., Any]]]
+"""Returns the user's functions that some cells may call."""
 
 
 def select_convolutions(work: Work) -> dict[str, str]:
@@ -39,10 +41,10 @@ def has_convolution_layers(cell: nn.Cell) -> bool:
     return any(isinstance(each, LAYERS) for _, each in cell.cells_and_names())
 
 
-def describe_convolutions(work: Work, roots: Iterable[nn.Cell]) -> tuple[Reason, ...]:
+def describe_convolutions(work: Work, roots: Sequence[nn.Cell], list_functions: ListFunctions) -> tuple[Reason, ...]:
     """Return a warning if the setting has no effect here, or if these cells would be faster with it."""
     if work.convolutions == "plain":
-        would_gain = work.device == "cpu" and CONVOLUTIONS.is_met() and any(map(_holds_convolution, roots))
+        would_gain = work.device == "cpu" and CONVOLUTIONS.is_met() and _has_convolution(roots, list_functions)
         return (Reason.of("convolutions_slow"),) if would_gain else ()
     if not is_cpu_target():
         return (Reason.of("convolutions_on_accelerator", kind=work.device.upper()),)
@@ -51,15 +53,19 @@ def describe_convolutions(work: Work, roots: Iterable[nn.Cell]) -> tuple[Reason,
     return () if install_hook() else (Reason.of("convolutions_probe_failed"),)
 
 
-def _holds_convolution(root: nn.Cell) -> bool:
-    """Also find operators in a cell's attributes, and calls such as `ops.conv2d` in its methods."""
-    return has_convolution_layers(root) or any(_uses_operator(cell) for _, cell in root.cells_and_names())
-
-
-def _uses_operator(cell: nn.Cell) -> bool:
-    if any(isinstance(value, OPERATORS) or id(value) in map(id, FUNCTIONS) for value in vars(cell).values()):
+def _has_convolution(roots: Sequence[nn.Cell], list_functions: ListFunctions) -> bool:
+    """Find layers, operators in attributes and globals, and calls such as `ops.conv2d`."""
+    cells = [cell for root in roots for _, cell in root.cells_and_names()]
+    if any(isinstance(cell, LAYERS) or any(map(_is_operator, vars(cell).values())) for cell in cells):
         return True
-    members = (member for kind in type(cell).__mro__ if kind is not nn.Cell for member in vars(kind).values())
-    methods = filter(inspect.isfunction, map(inspect.unwrap, filter(inspect.isfunction, members)))
-    names = {name for method in methods for code in nested_code(method.__code__) for name in code.co_names}
-    return any(not hasattr(cell, name) for name in names & CALLED_NAMES)  # `self.conv1d` can be any layer
+    # `self.conv1d` can be any layer.
+    called = {name for name in CALLED_NAMES if not any(hasattr(cell, name) for cell in cells)}
+    for function in list_functions(roots):
+        names = {name for code in nested_code(function.__code__) for name in code.co_names}
+        if names & called or any(_is_operator(function.__globals__.get(name)) for name in names):
+            return True
+    return False
+
+
+def _is_operator(value: object) -> bool:
+    return isinstance(value, OPERATORS) or id(value) in map(id, FUNCTIONS)

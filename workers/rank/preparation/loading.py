@@ -14,6 +14,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.devices import SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work
+from workers.compute.blocks.reachable import list_reachable_functions
 from workers.compute.cells.chain import find_noted_repeat
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.probe import numeric_class
@@ -158,7 +159,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if is_on_cpu and not work.legacy_numerics:
         notes += describe_thread_limit(work.threads)
     loss_names = record_loss_names(program)  # `get_root_cells` may rename them
-    notes += describe_convolutions(work, get_root_cells(program))
+    notes += describe_convolutions(work, get_root_cells(program), list_reachable_functions)
     if is_on_cpu and work.device != "cpu":
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
     feed = Feed(program.dataset, program, work.seed)
