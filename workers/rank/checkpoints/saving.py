@@ -249,10 +249,15 @@ class SaveScheduler:
 
     def _enter_save(self, step: int, poll: Poll) -> Poll:
         """Publish the SAVE activity. Return a poll function that switches to GATHER while waiting for others."""
-        self._page.enter(Activity.SAVE, step)
+        published = Activity.SAVE
+        self._page.enter(published, step)
 
         def announce() -> None:
-            self._page.enter(Activity.GATHER if self._saver.waits else Activity.SAVE, step)
+            nonlocal published
+            activity = Activity.GATHER if self._saver.waits else Activity.SAVE
+            if activity is not published:  # entering it again would count as progress, and restart its timeout
+                published = activity
+                self._page.enter(activity, step)
             poll()
 
         return announce

@@ -152,6 +152,23 @@ def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None
     assert read_page(tmp_path / "phase-1")[:2] == (Activity.SAVE, 4)
 
 
+def test_waiting_for_a_save_publishes_no_progress(tmp_path: Path) -> None:
+    """Progress restarts the timeouts, so neither a hung writer nor the wait for it would be detected."""
+    publisher, other = writers(tmp_path, 2)
+    begin(publisher, 4, plan(1, 1, 2), 0)
+    counters = []
+
+    def poll() -> None:
+        activity, _, counter = read_page(tmp_path / "phase-0")
+        counters.extend([counter] * (activity is Activity.GATHER))
+        if len(counters) == 3:
+            begin(other, 4, plan(1, 1, 2), 1)
+
+    publisher.wait(4, poll)
+    other.wait(4)
+    assert len(set(counters)) == 1
+
+
 def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> None:
     (left, _) = writers(tmp_path, 2)
     before = plan(1, 1, 2)
