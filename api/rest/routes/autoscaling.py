@@ -1,6 +1,5 @@
 """Endpoints for node autoscaling."""
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from datetime import datetime
@@ -16,7 +15,7 @@ from api.rest.schemas import RequestBody
 from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
 from service.backend import Backend
-from service.control.provisioning.instances import is_stale, list_instances, warn_about_instances
+from service.control.provisioning.instances import count_pending, is_stale, list_instances, warn_about_instances
 from service.control.state.workers import Instance, Provider, WorkerBounds, WorkerStatus
 from service.errors import Conflict, InvalidFields
 from workers.common.messages.reason import NOTHING, Reason
@@ -55,7 +54,6 @@ def describe_autoscaling(back: Backend) -> AutoscalingView:
     instances = list_instances(inventory, enabled, now)
     problems = [*filter(None, [problem]), *warn_about_instances(inventory, enabled, now)]
     problem = Reason.all(problems) if problems else NOTHING
-    starting = Counter(item.group for item in instances if item.state == "starting")
     groups = [
         {
             "name": group.name,
@@ -63,7 +61,7 @@ def describe_autoscaling(back: Backend) -> AutoscalingView:
             "min_workers": group.min_workers,
             "max_workers": group.max_workers,
             **asdict(status.counts[group.name]),
-            "pending": max(status.counts[group.name].pending, starting[group.name]),
+            "pending": count_pending(group.name, status.counts[group.name], instances),
         }
         for group in provider.groups
     ]

@@ -18,6 +18,7 @@ from service.control.state.workers import (
     Inventory,
     ListedInstance,
     Provider,
+    WorkerCounts,
     WorkerGroup,
 )
 from workers.common.messages.reason import Reason
@@ -87,6 +88,13 @@ def list_instances(inventory: Inventory, provider: Provider | None, now: datetim
     return (
         _mark_orphans(inventory.instances, inventory.listed_at or now, now) if is_abandoned else [*inventory.instances]
     )
+
+
+def count_pending(group: str, counts: WorkerCounts, instances: Iterable[Instance]) -> int:
+    """Return a group's workers that are requested or starting. The listing can be older than the counts."""
+    own = [item for item in instances if item.group == group]
+    joined_since = max(0, counts.ready + counts.draining - sum(bool(item.node) for item in own))
+    return max(counts.pending, sum(item.state == "starting" for item in own) - joined_since)
 
 
 def warn_about_instances(inventory: Inventory, provider: Provider | None, now: datetime) -> Iterator[Reason]:

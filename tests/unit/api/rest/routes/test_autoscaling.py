@@ -100,6 +100,14 @@ def test_instances_are_shown_without_demand_when_stale_and_after_disabling(bench
     assert "i-0a cpu orphaned" in " ".join(run().split())
 
 
+def test_a_worker_that_has_joined_since_the_listing_is_counted_once(bench):
+    stores = enable_autoscaling(bench)
+    joined = WorkerStatus(Provider(GROUPS, 6, 300, 1800), {"cpu": WorkerCounts(2), "npu": WorkerCounts()})
+    stores.autoscaling.show_status(joined, NOTHING, stores.jobs.term)
+    state = sdk(bench.user).autoscaling()
+    assert (state["ready"], state["pending"]) == (2, 0)
+
+
 def test_warnings_refer_to_the_largest_cluster(bench):
     def warn(**changes):
         return [text for text in bench.submit(**changes).json()["warnings"] if "queued" in text]
