@@ -34,8 +34,8 @@ def find_hung_ranks(
     - A rank is hung only while a peer waits for it, and not if most ranks stall: they may share a slow disk.
     - A rank stopped by a signal is hung even if no peer waits for it.
     - Conclusive evidence counts even if most ranks stall.
-    - Early evidence counts only against one node, for which all other ranks wait. A long pause must not exceed
-      the retry budget, so it also needs a retry that is left (`can_retry`).
+    - Early evidence counts only against one node, for which all other ranks wait. A long pause must not fail
+      the job, so it also needs a retry that is left, and must be the step's first hang (`can_retry`).
     - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)

@@ -102,6 +102,12 @@ def within_budget(snapshot: Snapshot, kind: str) -> bool:
     return budget is None or _count_spent_retries(snapshot, kind) < budget
 
 
+def allows_early_timeout(snapshot: Snapshot) -> bool:
+    """Return whether early evidence of a hang counts. A long pause recurs at its step, and must not fail the job."""
+    may_recur = any(item.kind == "HANG" and item.step >= snapshot.job.step for item in snapshot.past)
+    return within_budget(snapshot, "HANG") and not may_recur
+
+
 def list_comparable_failures(snapshot: Snapshot) -> list[PastFailure]:
     """Return the failures that end a script if they recur at the same step.
 

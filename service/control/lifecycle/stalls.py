@@ -18,6 +18,7 @@ from service.control.health.hang import (
     find_stalled_ranks,
     waits_for_storage,
 )
+from service.control.health.retries import allows_early_timeout
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail
 from service.control.lifecycle.exclusions import excuse_node_faults
@@ -50,7 +51,8 @@ def track_stall(draft: Draft, reports: list[RankReport]) -> None:
     if is_stalled(draft.live) and not stalled and _awaits_reports(draft):
         return
     _record_stall(draft, _find_stall_start(draft, stalled))
-    if stalled and find_hung_ranks(draft.live, draft.live.hosts, draft.seen, draft.live.hosts):
+    can_retry = allows_early_timeout(draft.snapshot)
+    if stalled and find_hung_ranks(draft.live, draft.live.hosts, draft.seen, draft.live.hosts, can_retry=can_retry):
         return  # the failure has events of its own
     _report_blockage(draft, reports, stalled)
     if stalled:

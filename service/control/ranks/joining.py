@@ -170,7 +170,8 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
     """
     job = draft.job
     # The live generation of a parked job still lists its lost ranks.
-    have = in_ranks(len(draft.wanted_hosts() & draft.live.hosts))
+    count = len(draft.wanted_hosts() & draft.live.hosts)
+    have = in_ranks(count)
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
     needs_ranks = job.desired_ranks is not None or is_parked
     if missing > 0 and needs_ranks:
@@ -178,4 +179,6 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
         reason = Reason.of(Code.MISSING, ranks=have, wanted=job.target, missing=missing, room=room)
         draft.explain("RESCALE", reason)
     elif kind_of(job.reason) == Code.MISSING:  # the missing ranks have joined or are no longer requested
-        draft.job = replace(job, reason=Reason.of("in_training", ranks=have))
+        least = in_ranks(job.spec.min_ranks)
+        reason = Reason.of("parked", count=count, least=least) if is_parked else Reason.of("in_training", ranks=have)
+        draft.job = replace(job, reason=reason)

@@ -14,7 +14,7 @@ from service.control.health.failure import (
     find_causes,
     select_most_severe,
 )
-from service.control.health.retries import choose_backoff, describe_budget, is_last, within_budget
+from service.control.health.retries import allows_early_timeout, choose_backoff, describe_budget, is_last
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.lifecycle.exclusions import excuse_node_faults
@@ -222,7 +222,9 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     Return None during the grace period of a member that only its peers report as lost.
     """
     members = [number for number in newest_plan.hosts if number in draft.wanted_hosts()]
-    causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts, can_retry_hang=_can_retry_hang(draft))
+    causes = find_causes(
+        newest_plan, members, draft.seen, draft.live.hosts, can_retry_hang=allows_early_timeout(draft.snapshot)
+    )
     if draft.next is not None:
         causes |= _find_blocking_failures(draft, draft.next, causes)
     losses = collect_peer_losses(newest_plan, members, draft.seen)
@@ -250,10 +252,6 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     return causes
 
 
-def _can_retry_hang(draft: Draft) -> bool:
-    return within_budget(draft.snapshot, "HANG")
-
-
 def _wait_for_reports(draft: Draft) -> bool:
     """Start or continue the grace period for hosts to report a lost rank. Return False once it is over."""
     since = draft.live.symptom_at or draft.now
@@ -274,7 +272,7 @@ def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]
 def _find_blocking_failures(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
     """Return the failures that keep live members from reaching the step at which the planned generation starts."""
     staying = [number for number in draft.live.hosts if number in draft.wanted_hosts() and number not in known]
-    causes = find_causes(draft.live, staying, draft.seen, can_retry_hang=_can_retry_hang(draft))
+    causes = find_causes(draft.live, staying, draft.seen, can_retry_hang=allows_early_timeout(draft.snapshot))
     failures = {number: cause for number, cause in causes.items() if cause.kind == "HANG"}
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
         return failures

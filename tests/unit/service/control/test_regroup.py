@@ -395,6 +395,8 @@ def test_too_few_ranks_park_until_more_join() -> None:
     grown = again(joining, {1: parked(1, 1), 4: report(4, "ready", received=0)}, now=at(5))
     assert grown.next is not None
     assert grown.next.hosts == (1, 4)
+    launched = again(waits, {1: parked(1, 1)}, now=at(4), offer=Offer(("b", "b"), "x"))
+    assert again(launched, {1: parked(1, 1)}, now=at(5)).job.reason == parking.job.reason, "it is not training yet"
     assert again(grown, trains(1, 4, generation=2, entered=7), now=at(6)).job.phase is Phase.RUNNING
 
 
@@ -572,15 +574,16 @@ def test_earlier_deadline_overrides_a_previous_notice() -> None:
     assert [item.leaves_by for item in marked.hosts] == [at(20)]
 
 
-@pytest.mark.parametrize(("earlier_hangs", "expected"), [(4, "DOOMED"), (5, "WANTED")])
-def test_the_early_hang_timeout_needs_a_retry(earlier_hangs: int, expected: str) -> None:
+@pytest.mark.parametrize(("earlier_hangs", "step", "expected"), [(4, 1, "DOOMED"), (5, 1, "WANTED"), (1, 7, "WANTED")])
+def test_the_early_hang_timeout_needs_a_retry_and_applies_once_per_step(earlier_hangs, step, expected) -> None:
     seen = {}
     for number, how in {1: "waiting", 2: "idle", 3: "waiting"}.items():
         stuck = Stuck(how, "fetch", 7, 72.0, is_early=True)
         seen[number] = replace(report(number), report=msgspec.structs.replace(report(number).report, stuck=stuck))
-    past = (PastFailure("HANG", 1, "hung"),) * earlier_hangs
+    past = (PastFailure("HANG", step, "hung"),) * earlier_hangs
     decision = turn(running(), of_three(), three(), seen, past=past)
     assert states(decision)[2] == expected
+    assert any(event.kind == "TROUBLE" for event in decision.events) == (expected == "WANTED"), "a stall has a cause"
 
 
 def test_hang_is_detected_while_a_generation_is_planned() -> None:
