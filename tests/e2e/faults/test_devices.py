@@ -180,8 +180,9 @@ def test_the_peer_of_a_hung_device_aborts_its_hccl_transfer_or_is_replaced(muste
         job.inject("hang")
         if has_abort:
             job.wait_failure("HANG")
-        else:  # the survivor exits before it can regroup
-            assert has_code(job.wait_failure("NODE_LOST"), "hccl_device_unusable")
+        else:  # the survivor exits before it can regroup, which replaces the generation's outcome HANG
+            eventually(lambda: any(has_code(text, "hccl_device_unusable") for text in muster.list_events(job.id)), 180)
+            job.wait_failure("NODE_LOST")
         muster.node.repair()
         job.wait_recovery()
         assert (survivor in job.list_ranks()) == has_abort
