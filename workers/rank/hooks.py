@@ -84,8 +84,10 @@ class Warner(Hook):
         rank_state = self._rank_state
         engine = rank_state.engine
         step = rank_state.state.step
-        for text in filter(None, (*engine.warnings, engine.expert_load.end_step(step, rank_state.steps_total))):
+        idle_experts = engine.expert_load.end_step(step, rank_state.steps_total)
+        for text in filter(None, (*engine.warnings, *engine.loader.warnings, idle_experts)):
             rank_state.channel.record(
                 Record("note", self._generation.plan.generation, step, str(text), 0.0, text.parts)
             )
         engine.warnings.clear()
+        engine.loader.warnings.clear()

@@ -98,7 +98,7 @@ class Session:
             outcome = trainer_class(self._rank_state, plan, group).run(self._serve_commands)
         if outcome == "left":
             return False
-        self._rank_state.profiling.end()
+        self._end_background_work()
         if isinstance(outcome, Result):
             self._end(plan, outcome)
         else:
@@ -212,7 +212,13 @@ class Session:
         self._rank_state.saving.enter(plan, self._rank_state.state.step + 1)
         self._rank_state.checkpointing.cancel_queue()
         self._rank_state.saving.wait(self._rank_state.state.step, poll)
+        self._end_background_work()
+
+    def _end_background_work(self) -> None:
+        """Finish the profile and the prefetching worker's read. The host kills what remains after the rank's report."""
         self._rank_state.profiling.end()
+        engine = self._rank_state.engine
+        engine.loader.stop()
 
     def _end(self, plan: Plan, result: Result) -> None:
         """Write the end record, then report the end. All ranks write the same record; the first write counts."""

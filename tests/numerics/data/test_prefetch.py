@@ -3,7 +3,9 @@
 import multiprocessing
 import os
 import random
+import signal
 import socket
+import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,14 +14,16 @@ import numpy as np
 import pytest
 
 from tests.numerics.data.test_samples import IMAGES, X, _as_in_a_rank, feed  # noqa: F401
+from tests.numerics.training.test_regroup import crew
 from tests.support.eventually import eventually
-from tests.support.messages import pattern
+from tests.support.messages import has_code, pattern
 from workers.common.errors import ProgramError
+from workers.common.messages.reason import kind_of
 from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
 from workers.data.dataset import as_indexable
-from workers.data.prefetch import loader
+from workers.data.prefetch import loader, worker
 from workers.data.prefetch.loader import is_input_bound
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Program
@@ -34,13 +38,12 @@ def _always_prefetch(monkeypatch):
     monkeypatch.setattr(seeding.GENERATOR_MONITOR, "aside", None)
     monkeypatch.setattr(loader, "WINDOW_STEPS", 1)
     monkeypatch.setattr(loader, "WINDOW_SECONDS", 1e-9)
-    monkeypatch.setattr(loader, "MIN_TIMEOUT_SECONDS", 30)
     monkeypatch.setattr(loader, "BACKOFF", 1000)
     monkeypatch.setattr(loader, "is_input_bound", lambda *_: True)
     monkeypatch.setattr(loader, "is_slower", lambda *_: False)
 
 
-def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=1 << 40):
+def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=1 << 40, patience=30, warnings=None):
     """Yield what each micro-batch shows to the model, and whether the worker read it. Step 5 is regrouped."""
     context = Context(0, {}, Path(), hooks := RankHooks(10))
 
@@ -53,8 +56,9 @@ def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=
 
     source = feed(dataset, transform=record)
     sampling = Sampling(source.length, 3, 3, 1)
-    safeguards = create_safeguards(Program(model, list, (), prefetch=prefetch), None, MemoryBudget(memory))
+    safeguards = create_safeguards(Program(model, list, (), prefetch=prefetch), None, MemoryBudget(memory), patience)
     reader = loader.Loader(source, sampling, hooks, safeguards)
+    reader.warnings = [] if warnings is None else warnings
     try:
         for step, micro_batches in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
             reader.begin_step(micro_batches)
@@ -119,10 +123,120 @@ def test_error_is_raised_by_the_micro_batch_that_needs_the_sample():
     assert len(seen) == 2 * 4 + 1
 
 
-@pytest.mark.parametrize("fault", [lambda: os._exit(1), lambda: time.sleep(600), lambda: 1.0])
-def test_rank_takes_over_from_a_dead_hung_or_wrong_worker(fault, monkeypatch):
-    monkeypatch.setattr(loader, "MIN_TIMEOUT_SECONDS", 0.2)
-    assert count_prefetched(X, lambda row: row if os.getpid() == RANK else row + fault()) == 0
+@pytest.mark.parametrize(
+    ("fault", "patience", "is_interrupted"),
+    [
+        (lambda: os._exit(1), 3600, False),
+        (lambda: 1.0, 3600, False),
+        (lambda: time.sleep(600), 0.2, True),
+        (lambda: threading.Event().wait(), 3600, True),
+        (lambda: os.kill(os.getpid(), signal.SIGKILL), 3600, True),
+    ],
+    ids=["exit", "wrong", "sleep", "deadlock", "kill"],
+)
+def test_rank_takes_over_from_a_dead_hung_or_wrong_worker(fault, patience, is_interrupted, monkeypatch):
+    monkeypatch.setattr(worker, "POLL_SECONDS", 0.05)
+    warnings = []
+    options = {"patience": patience, "warnings": warnings}
+    assert count_prefetched(X, lambda row: row if os.getpid() == RANK else row + fault(), **options) == 0
+    assert [*map(kind_of, warnings)] == ["data_prefetch_interrupted"] * is_interrupted
+
+
+def test_a_slow_read_is_awaited_and_suspends_the_ranks_timeout(monkeypatch):
+    monkeypatch.setattr(worker, "POLL_SECONDS", 0.01)
+    is_awaited = multiprocessing.Semaphore(0)
+
+    def read(key):
+        threading.Event().wait(0.05)  # a wait for a private lock, but with a timeout
+        return [is_awaited.acquire() for _ in range(20)]  # waits without a timeout, but for another process
+
+    reader = worker.Worker(read, 30)
+    reader.request((0, 0))
+    assert reader.receive((0, 0), is_awaited.release) == [True] * 20
+    assert not reader.stop()
+
+
+@pytest.mark.parametrize("fault", [lambda: os._exit(0), lambda: 1 / 0, lambda: time.sleep(600)])
+def test_the_rank_does_not_read_the_half_written_cache_of_an_unfinished_read(fault, tmp_path):
+    def read_cached(index):
+        path = tmp_path / str(index) / "row"
+        if not path.parent.exists():
+            path.parent.mkdir()
+            with path.open("wb", buffering=0) as file:
+                file.write(b"1")
+                if os.getpid() != RANK:
+                    fault()
+                file.write(b"2")
+        assert path.read_bytes() == b"12"
+        return X[0]
+
+    assert not any(in_worker for _, in_worker in read_steps(np.arange(200), read_cached, patience=0.2))
+    assert {path.read_bytes() for path in tmp_path.glob("*/row")} == {b"12"}
+
+
+def test_an_unfinished_read_leaves_earlier_files_and_logs(tmp_path):
+    (tmp_path / "old").touch()
+
+    def read(key):
+        for name in ("old", f"new-{key[0]}"):
+            (tmp_path / name).write_text("x")
+        (tmp_path / f"log-{key[0]}").open("a").close()
+        return 1 / key[0]
+
+    reader = worker.Worker(read, 30)
+    for step in (1, 0):
+        reader.request((step, 0))
+    with pytest.raises(ChildProcessError):
+        reader.receive((0, 0), lambda: None)
+    reader.stop()
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["log-0", "log-1", "new-1", "old"]
+
+
+SLOW_PROGRAM = """
+import os, threading, time
+from pathlib import Path
+import numpy as np
+from mindspore import nn
+from workers.common.wire.activity import Activity, read_page
+from workers.data.prefetch import loader, worker
+
+loader.WINDOW_STEPS, loader.WINDOW_SECONDS, loader.MAX_SLOWDOWN, worker.POLL_SECONDS = 2, 0.01, float("inf"), 0.05
+loader.is_input_bound = lambda *_: True
+
+def build(ctx):
+    folder, rank, activities = Path(ctx.params["folder"]), os.getpid(), set()
+    os.register_at_fork(before=lambda: activities.add(read_page(Path("phase"))[0]))
+
+    def read(item, rng):
+        assert activities <= {Activity.FETCH}, "a fork handler that blocks must have a timeout"
+        if os.getpid() != rank:
+            if (folder / "hang").exists():
+                threading.Event().wait()
+            with (folder / str(rank)).open("ab", buffering=0) as log:
+                log.write(b"(")
+                time.sleep(0.3)
+                log.write(b")")
+        return item
+
+    data = np.ones((1000, 1), np.float32)
+    return ctx.Program(nn.Dense(1, 1), lambda weights: nn.SGD(weights), (data, data), nn.MSELoss(), transform=read)
+"""
+
+
+def test_a_leaving_rank_lets_its_worker_finish_and_a_hung_worker_is_reported(tmp_path):
+    (code := tmp_path / "code").mkdir()
+    (code / "program.py").write_text(SLOW_PROGRAM)
+    changes = {"execution": "eager", "shards": 2, "shard_batch": 1, "params": {"folder": str(tmp_path)}}
+    with crew(tmp_path / "run", 2, 0, code, **changes) as made:
+        stays, leaves = made.run.ranks
+        log = tmp_path / str(leaves.report.pid)
+        eventually(log.exists, 60)
+        made.go([0], leaving=[1])
+        made.run.wait_all(("stopped",), made.generation, [1])
+        assert log.read_text().endswith(")")
+        (tmp_path / "hang").touch()
+        eventually(lambda: any(has_code(record.name, "data_prefetch_interrupted") for record in stays.records), 60)
+        made.until(made.committed() + 5)
 
 
 def test_dataset_that_needs_the_rank_is_read_there():
@@ -155,10 +269,10 @@ def test_stopped_worker_finishes_its_read():
             is_reading.value = True
             time.sleep(0.1)
 
-    worker = loader.Worker(read, 30)
-    worker.request((0, 0))
+    reader = worker.Worker(read, 30)
+    reader.request((0, 0))
     eventually(lambda: is_reading.value, 30)
-    worker.stop()
+    reader.stop()
     assert lock.acquire(block=False)
 
 
@@ -212,7 +326,7 @@ def test_the_read_time_of_a_micro_batch_includes_the_workers():
     hooks = RankHooks(10)
     seeding.GENERATOR_MONITOR.aside = hooks.aside
     source = feed((X,), transform=read_slowly)
-    safeguards = create_safeguards(Program(lambda: None, list, ()), None, MemoryBudget(1 << 40))
+    safeguards = create_safeguards(Program(lambda: None, list, ()), None, MemoryBudget(1 << 40), 30)
     reader = loader.Loader(source, Sampling(source.length, 1, 2, 1), hooks, safeguards)
     try:
         for step in range(9):

@@ -97,10 +97,11 @@ class Step(PassRunner):
 
         This overwrites `model.reduced`. `on_begin` receives the accumulator before the first micro-batch.
         """
-        self.loader.begin_step(self._select_own(micro_batches))
+        with page.within(Activity.FETCH):  # fork handlers and sources are user code, which needs a timeout
+            self.loader.begin_step(self._select_own(micro_batches), page.advance)
+            if (step + 1 + DATA_CHECK_LEAD) % DATA_CHECK_STEPS == 0:
+                self.feed.announce_first_batch()
         is_last_step = step + 1 == self._hooks.steps
-        if (step + 1 + DATA_CHECK_LEAD) % DATA_CHECK_STEPS == 0:
-            self.feed.announce_first_batch()
         if is_last_step or (step + 1) % DATA_CHECK_STEPS == 0:
             page.enter(Activity.FETCH, step)
             self.verify_data()

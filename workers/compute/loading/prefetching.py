@@ -20,12 +20,12 @@ class StateHasher(ValueHasher):
         return id(value) if isinstance(value, Tensor) else super()._describe(value, path)
 
 
-def create_safeguards(program: Program, optimizer: Any, budget: MemoryBudget) -> Safeguards | None:
+def create_safeguards(program: Program, optimizer: Any, budget: MemoryBudget, patience: float) -> Safeguards | None:
     """Return the safeguards for a program, or None if it forbids prefetching."""
     if not program.prefetch:
         return None
     model = (program.network, program.loss, program.on_gradients, optimizer)
-    return Safeguards(partial(_has_memory_to_fork, budget), lambda: StateHasher(()).add(model))
+    return Safeguards(partial(_has_memory_to_fork, budget), lambda: StateHasher(()).add(model), patience)
 
 
 def _has_memory_to_fork(budget: MemoryBudget) -> bool:

@@ -31,8 +31,8 @@ WINDOW_SECONDS = 1.0
 """A measurement lasts at least this long, and at least WINDOW_STEPS steps."""
 BACKOFF = 4
 """The factor by which measurements get longer each time a worker is stopped."""
-MIN_TIMEOUT_SECONDS = 2.0
-TIMEOUT_STEPS = 3
+TIMEOUT_STEPS = 20
+"""A worker's read gets as long as hang detection gives the rank's own: this many steps, and at least `limits.step`."""
 MIN_BATCH_SECONDS = 1e-3
 """Reading a micro-batch must take this long to outweigh its transfer between processes."""
 MIN_READ_SHARE = 0.05
@@ -86,6 +86,8 @@ class Safeguards:
     can_fork: Callable[[], bool]
     hash_model: Callable[[], int]
     """Hashes the Python state that the model can see, which reading must not change."""
+    patience: float
+    """The spec's `limits.step`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +128,16 @@ class Loader:
         """How long the latest micro-batch took to read, here or in the worker. A stream's threads are not timed."""
         self.shapes: set[tuple[tuple[int, ...], ...]] = set()
         """The shapes of the first MAX_SHAPES micro-batches that differ in them."""
+        self.warnings: list[Reason] = []
+        """Messages that the training loop has yet to send."""
+        self._on_wait: Callable[[], None] = lambda: None
 
-    def begin_step(self, micro_batches: range) -> None:
-        """Set this rank's micro-batches, and start or stop the worker according to the recent step times."""
+    def begin_step(self, micro_batches: range, on_wait: Callable[[], None] = lambda: None) -> None:
+        """Set this rank's micro-batches, and start or stop the worker according to the recent step times.
+
+        `on_wait` suspends the rank's own timeout while the worker's applies.
+        """
+        self._on_wait = on_wait
         if self._safeguards is None:
             self._micro_batches = micro_batches
             return
@@ -161,7 +170,7 @@ class Loader:
                 self._back_off("steps were faster without it")
         elif is_input_bound(measured, len(self._micro_batches), idle_cores) and safeguards.can_fork():
             self._baseline = measured
-            timeout = max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
+            timeout = max(safeguards.patience, TIMEOUT_STEPS * measured.total)
             model_state = safeguards.hash_model()
             self._is_model_unchanged = lambda: safeguards.hash_model() == model_state
             log.info(
@@ -174,10 +183,11 @@ class Loader:
                 self._back_off(str(error))
 
     def stop(self) -> None:
-        """End the worker, if there is one."""
-        if self._worker is not None:
-            self._worker.stop()
-            self._worker = None
+        """End the worker after its current read. If it has hung or crashed, no other is started."""
+        if self._worker is not None and self._worker.stop():
+            self._safeguards = None
+            self.warnings.append(Reason.of("data_prefetch_interrupted"))
+        self._worker = None
 
     def _back_off(self, why: str) -> None:
         log.info("prefetching stopped: %s", why)
@@ -219,7 +229,7 @@ class Loader:
         try:
             for each in islice(upcoming, DEPTH):
                 worker.request(each)
-            return worker.receive(key) if key in worker.pending else None
+            return worker.receive(key, self._on_wait) if key in worker.pending else None
         except OSError:
             self._back_off("the worker could not read a micro-batch in time, or without the rank's state")
             return None

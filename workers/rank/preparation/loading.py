@@ -188,7 +188,7 @@ def assemble(
     pace = work.pace_seconds / (layout.tensor * layout.stages)
     engine = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
     engine.group_size = work.accumulation_group_size
-    safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)
+    safeguards = create_safeguards(loaded.program, model.optimizer, work.memory, work.patience)
     engine.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
     if tp_group.ranks > 1 and tp_group.most == 1:  # the program has nothing to partition
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))

@@ -202,7 +202,7 @@ def test_a_rank_announces_its_own_samples_ahead_and_only_until_the_job_ends(monk
     monkeypatch.setattr(loading, "is_input_bound", lambda *_: True)
     source = Remote(0, 1000)
     feed, sampling = open_job(mix({"a": source}, shuffle=False).train, shuffle=False)
-    safeguards = loading.Safeguards(lambda: pytest.fail("a worker would lack the source's threads"), int)
+    safeguards = loading.Safeguards(lambda: pytest.fail("a worker would lack the source's threads"), int, 60)
     loader = loading.Loader(feed, sampling, RankHooks(steps=62), safeguards)
     expected = [
         index for step in (0, *range(50, 62)) for number in own for index in sampling.ids(step, number).tolist()
