@@ -12,6 +12,7 @@ from api.client import of_script
 from service.settings import ROOT
 from tests.support.e2e.jobs import lived, wait_ranks, wait_step
 from tests.support.eventually import eventually
+from tests.support.messages import has_code
 from tests.support.service_fixture import Muster, cli, invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -136,7 +137,8 @@ def test_exit_after_sigterm_is_not_success_and_pause_warns_of_a_rerun(muster, tm
     job = muster.client.run(tmp_path / "train.py", str(hurry), resume="script", checkpoint={"every_seconds": 1})["id"]
     eventually(lambda: "RERUN" in muster.kinds(job), 60)
     strike_last(muster, job, signal.SIGTERM)
-    eventually(lambda: muster.kinds(job).count("RERUN") > 1, 60)
+    eventually(lambda: len([row for row in lived(muster, job) if not row["is_closing"]]) > 1, 60)
+    wait_step(muster, job, muster.client.job(job)["step"] + 1)
     assert "the script restarts from step 0" in cli(muster.home, "pause", job).stderr
     eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 60)
     hurry.touch()
@@ -200,6 +202,8 @@ def test_each_script_kind_survives_a_kill_and_two_rescales(muster: Muster, scrip
     ended = muster.client.wait(job, 600)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     generations = [row for row in lived(muster, job) if not row["is_closing"]]
+    if script == "functional/train.py":  # only the attempt to fast-forward it shows that it resumes itself
+        assert has_code(generations.pop(1)["cause"], "script_restart_as_rerun")
     assert [len(row["hosts"]) for row in generations] == [2, 2, 1, 3]
     assert [row["outcome"] for row in generations] == ["RANK_CRASH", "RESCALE", "RESCALE", "FINISHED"]
     assert len(losses(muster, job)) > 50
