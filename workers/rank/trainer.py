@@ -336,7 +336,8 @@ class Trainer:
             raise ProgramError(why)
         stopped_early = step < rank_state.steps_total
         if stopped_early:
-            rank_state.engine.verify_data()  # this step has been evaluated, but lacks a last step's data check
+            with rank_state.page.within(Activity.FETCH):
+                rank_state.engine.verify_data()  # this step has been evaluated, but lacks a last step's data check
         else:
             self._evaluator.evaluate()
         self._save_last_step()

@@ -1,12 +1,16 @@
 """A prefetching loader must be indistinguishable from reading in the rank."""
 
+import fcntl
 import multiprocessing
 import os
 import random
 import signal
 import socket
+import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +23,7 @@ from tests.support.eventually import eventually
 from tests.support.messages import has_code, pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import kind_of
+from workers.common.storage.folder import FolderStorage
 from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
@@ -38,6 +43,7 @@ def _always_prefetch(monkeypatch):
     monkeypatch.setattr(seeding.GENERATOR_MONITOR, "aside", None)
     monkeypatch.setattr(loader, "WINDOW_STEPS", 1)
     monkeypatch.setattr(loader, "WINDOW_SECONDS", 1e-9)
+    monkeypatch.setattr(loader, "MIN_SLOW_SECONDS", 60)  # a busy machine must not cause further comparisons
     monkeypatch.setattr(loader, "BACKOFF", 1000)
     monkeypatch.setattr(loader, "is_input_bound", lambda *_: True)
     monkeypatch.setattr(loader, "is_slower", lambda *_: False)
@@ -151,45 +157,134 @@ def test_a_slow_read_is_awaited_and_suspends_the_ranks_timeout(monkeypatch):
         return [is_awaited.acquire() for _ in range(20)]  # waits without a timeout, but for another process
 
     reader = worker.Worker(read, 30)
-    reader.request((0, 0))
-    assert reader.receive((0, 0), is_awaited.release) == [True] * 20
+    assert reader.receive((0, 0), (), is_awaited.release) == [True] * 20
     assert not reader.stop()
 
 
-@pytest.mark.parametrize("fault", [lambda: os._exit(0), lambda: 1 / 0, lambda: time.sleep(600)])
-def test_the_rank_does_not_read_the_half_written_cache_of_an_unfinished_read(fault, tmp_path):
-    def read_cached(index):
-        path = tmp_path / str(index) / "row"
-        if not path.parent.exists():
-            path.parent.mkdir()
-            with path.open("wb", buffering=0) as file:
-                file.write(b"1")
-                if os.getpid() != RANK:
-                    fault()
-                file.write(b"2")
-        assert path.read_bytes() == b"12"
-        return X[0]
-
-    assert not any(in_worker for _, in_worker in read_steps(np.arange(200), read_cached, patience=0.2))
-    assert {path.read_bytes() for path in tmp_path.glob("*/row")} == {b"12"}
-
-
-def test_an_unfinished_read_leaves_earlier_files_and_logs(tmp_path):
-    (tmp_path / "old").touch()
-
-    def read(key):
-        for name in ("old", f"new-{key[0]}"):
-            (tmp_path / name).write_text("x")
-        (tmp_path / f"log-{key[0]}").open("a").close()
-        return 1 / key[0]
-
-    reader = worker.Worker(read, 30)
-    for step in (1, 0):
-        reader.request((step, 0))
-    with pytest.raises(ChildProcessError):
-        reader.receive((0, 0), lambda: None)
+def test_a_finished_read_keeps_what_it_has_taken_from_a_semaphore():
+    tokens = multiprocessing.Semaphore(2)
+    reader = worker.Worker(lambda key: tokens.acquire(), 30)
+    reader.receive((0, 0), (), lambda: None)
     reader.stop()
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["log-0", "log-1", "new-1", "old"]
+    assert tokens.get_value() == 1
+
+
+RARE = Sampling(200, 3, 3, 1).ids(4, 0)[1]
+"""A sample that the worker reads, and that the rank does not compare."""
+
+
+def read_rarely(read):
+    """Return whether the worker has read the micro-batch of the sample RARE, which it has read by calling `read`."""
+    steps = list(read_steps(np.arange(200), lambda index: read(index) if index == RARE else index))
+    expected = read_steps(np.arange(200), lambda index: index, prefetch=False)
+    assert [seen for seen, _ in steps] == [seen for seen, _ in expected]
+    assert any(in_worker for _, in_worker in steps[:8])
+    return steps[8][1]
+
+
+CHANGES = {
+    "write": lambda folder: np.save(folder / "new", X),
+    "append": lambda folder: (folder / "old").open("a").close(),
+    "create": lambda folder: os.close(os.open(folder / "new", os.O_CREAT | os.O_EXCL)),
+    "mkdir": lambda folder: (folder / "new").mkdir(),
+    "rename": lambda folder: (folder / "old").rename(folder / "new"),
+    "remove": lambda folder: (folder / "old").unlink(),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_only_the_rank_changes_files_and_it_gets_the_workers_locks(name, tmp_path):
+    (tmp_path / "old").touch()
+    lock = multiprocessing.Lock()
+    writers = multiprocessing.RawValue("i")
+
+    def read(index):
+        assert lock.acquire(timeout=5)
+        with suppress(BaseException):
+            CHANGES[name](tmp_path)
+        writers.value += 1
+        lock.release()
+        return index
+
+    assert not read_rarely(read)
+    assert writers.value == 1
+
+
+def test_a_read_that_changes_no_file_is_prefetched(tmp_path):
+    (tmp_path / "rows").write_bytes(b"1")
+
+    def read(index):
+        tmp_path.mkdir(exist_ok=True)
+        np.memmap(tmp_path / "rows")
+        with open(os.devnull, "wb") as nowhere:
+            subprocess.run(["true"], stdout=nowhere, check=True)
+        return index
+
+    assert read_rarely(read)
+
+
+def test_muster_writes_its_own_caches_in_the_worker(tmp_path):
+    def read(index):
+        FolderStorage(tmp_path).put("key", b"1")
+        return index
+
+    assert read_rarely(read)
+
+
+@pytest.mark.parametrize("name", ["connection", "log", "lock file"])
+def test_a_dataset_cannot_hide_its_use_of_the_ranks_descriptors(name, tmp_path):
+    client, server = socket.socketpair()
+    with client, server, (tmp_path / "log").open("wb", buffering=0) as file:
+        uses = {
+            "connection": lambda: client.send(b"?") and server.recv(1)[0],
+            "log": lambda: file.write(b"?"),
+            "lock file": lambda: fcntl.flock(file, fcntl.LOCK_SH),
+        }
+
+        def read(index):
+            try:
+                uses[name]()
+            except Exception:  # noqa: BLE001
+                return index + 1
+            return index
+
+        assert not read_rarely(read)
+
+
+def test_a_sample_that_replaces_one_after_a_timeout_is_refused(monkeypatch):
+    monkeypatch.setattr(loader, "MIN_SLOW_SECONDS", 0.1)
+    monkeypatch.setattr(loader, "SLOW_READ_FACTOR", 0)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+
+        def read(index):
+            try:
+                return pool.submit(np.copy, index).result(timeout=600 if os.getpid() == RANK else 0.2)
+            except TimeoutError:
+                return index + 1
+
+        with pytest.raises(ProgramError, match=pattern("data_prefetch_differs")):
+            read_rarely(read)
+
+
+def test_the_rank_and_its_worker_never_read_at_once():
+    lock = multiprocessing.Lock()
+
+    def read(row):
+        is_alone = lock.acquire(block=False)
+        time.sleep(0.002)
+        if is_alone:
+            lock.release()
+        return row + (not is_alone)
+
+    assert count_prefetched(X, read) >= 8
+
+
+def test_a_later_fork_of_the_program_does_not_keep_the_worker_alive():
+    reader = worker.Worker(str, 5)
+    assert reader.receive((0, 0), (), lambda: None) == "(0, 0)"
+    with multiprocessing.Pool(1):
+        assert not reader.stop()
 
 
 SLOW_PROGRAM = """
@@ -201,7 +296,7 @@ from workers.common.wire.activity import Activity, read_page
 from workers.data.prefetch import loader, worker
 
 loader.WINDOW_STEPS, loader.WINDOW_SECONDS, loader.MAX_SLOWDOWN, worker.POLL_SECONDS = 2, 0.01, float("inf"), 0.05
-loader.is_input_bound = lambda *_: True
+loader.is_input_bound, loader.MIN_SLOW_SECONDS = lambda *_: True, 60
 
 def build(ctx):
     folder, rank, activities = Path(ctx.params["folder"]), os.getpid(), set()
@@ -212,10 +307,7 @@ def build(ctx):
         if os.getpid() != rank:
             if (folder / "hang").exists():
                 threading.Event().wait()
-            with (folder / str(rank)).open("ab", buffering=0) as log:
-                log.write(b"(")
-                time.sleep(0.3)
-                log.write(b")")
+            os.system(f"exec >> {folder}/{rank}; printf '('; sleep 0.3; printf ')'")
         return item
 
     data = np.ones((1000, 1), np.float32)
@@ -266,11 +358,11 @@ def test_stopped_worker_finishes_its_read():
 
     def read(key):
         with lock:
-            is_reading.value = True
-            time.sleep(0.1)
+            is_reading.value = key[0]
+            time.sleep(0.1 * key[0])
 
     reader = worker.Worker(read, 30)
-    reader.request((0, 0))
+    reader.receive((0, 0), [(1, 0)], lambda: None)
     eventually(lambda: is_reading.value, 30)
     reader.stop()
     assert lock.acquire(block=False)

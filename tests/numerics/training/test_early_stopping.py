@@ -25,7 +25,7 @@ from workers.common.storage.checkpoints.verifying import find
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Plan, Restore, encode
-from workers.local import LocalRun
+from workers.local import LocalRun, run_local
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.state import sha256_of
 
@@ -48,6 +48,32 @@ def assert_same(result, baseline, scratch):
     pieces = find(storage, "local", "best").manifest["pieces"]
     tensors = {name: item for piece in pieces for name, item in load(storage.read(piece["key"])).items()}
     assert sha256_of({name: item for name, item in tensors.items() if "/" not in name}) == baseline.best.weights_sha256
+
+
+WATCHED_PROGRAM = """
+from pathlib import Path
+import numpy as np
+from mindspore import nn
+from workers.common.wire.activity import Activity, read_page
+
+def build(ctx):
+    def read(item, rng):
+        activity, step, _ = read_page(Path("phase"))
+        assert activity is not Activity.IDLE or not step, "a read that hangs must have a timeout"
+        return item
+
+    data = (np.ones((100, 1), np.float32),) * 2
+    optimizer = lambda weights: nn.SGD(weights, 1e-6)
+    return ctx.Program(nn.Dense(1, 1), optimizer, data, nn.MSELoss(), transform=read, evaluate=ctx.Evaluation(data))
+"""
+
+
+def test_the_data_check_after_an_early_stop_has_a_timeout(tmp_path):
+    (code := tmp_path / "code").mkdir()
+    (code / "program.py").write_text(WATCHED_PROGRAM)
+    spec = {"name": "watched", "program": "program:build", "execution": "eager", "steps": 20, "evaluate_every": 1}
+    spec |= {"shards": 1, "shard_batch": 50, "early_stopping": {"patience": 1, "min_delta": 1}}
+    assert run_local(spec, code, 1, tmp_path / "run", servers=SERVERS).result.stopped_early
 
 
 @contextmanager

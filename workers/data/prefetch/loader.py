@@ -33,6 +33,9 @@ BACKOFF = 4
 """The factor by which measurements get longer each time a worker is stopped."""
 TIMEOUT_STEPS = 20
 """A worker's read gets as long as hang detection gives the rank's own: this many steps, and at least `limits.step`."""
+SLOW_READ_FACTOR = 10
+MIN_SLOW_SECONDS = 0.1
+"""A read is slow if it exceeds both this time and that multiple of the typical one."""
 MIN_BATCH_SECONDS = 1e-3
 """Reading a micro-batch must take this long to outweigh its transfer between processes."""
 MIN_READ_SHARE = 0.05
@@ -113,6 +116,7 @@ class Loader:
         self._micro_batches = range(0)
         self._latest = -1
         self._received = 0
+        self._slow_read_seconds = 0.0
         self._window: list[ReadTime] = []
         self._window_scale = 1
         self._window_began = 0.0
@@ -171,6 +175,8 @@ class Loader:
         elif is_input_bound(measured, len(self._micro_batches), idle_cores) and safeguards.can_fork():
             self._baseline = measured
             timeout = max(safeguards.patience, TIMEOUT_STEPS * measured.total)
+            batch_seconds = measured.reading / max(1, len(self._micro_batches))
+            self._slow_read_seconds = max(MIN_SLOW_SECONDS, SLOW_READ_FACTOR * batch_seconds)
             model_state = safeguards.hash_model()
             self._is_model_unchanged = lambda: safeguards.hash_model() == model_state
             log.info(
@@ -186,7 +192,8 @@ class Loader:
         """End the worker after its current read. If it has hung or crashed, no other is started."""
         if self._worker is not None and self._worker.stop():
             self._safeguards = None
-            self.warnings.append(Reason.of("data_prefetch_interrupted"))
+            self.warnings.append(warning := Reason.of("data_prefetch_interrupted"))
+            log.warning("%s", warning)  # a rank that is leaving sends no further notes
         self._worker = None
 
     def _back_off(self, why: str) -> None:
@@ -227,19 +234,26 @@ class Loader:
         )
         upcoming = ((step, micro_batch) for step, micro_batch in keys if micro_batch < self._sampling.occupied(step))
         try:
-            for each in islice(upcoming, DEPTH):
-                worker.request(each)
-            return worker.receive(key, self._on_wait) if key in worker.pending else None
+            prefetched: Prefetched = worker.receive(key, islice(upcoming, DEPTH), self._on_wait)
+            self._received += 1
+            if self._is_check_due(prefetched):
+                worker.await_idle(self._on_wait)
         except OSError:
-            self._back_off("the worker could not read a micro-batch in time, or without the rank's state")
+            self._back_off("the worker could not read a micro-batch in time, without writing, or without the rank")
             return None
+        return prefetched
+
+    def _is_check_due(self, prefetched: Prefetched) -> bool:
+        """Select the 1st, 2nd, 4th, 8th, ... micro-batch, and each slow one.
+
+        A slow read may have waited for a thread that only the rank has, and returned another sample after a timeout.
+        """
+        return self._received.bit_count() == 1 or prefetched.seconds > self._slow_read_seconds
 
     def _adopt(self, prefetched: Prefetched, key: Key) -> LoadedBatch:
-        """Apply a prefetched micro-batch. The 1st, 2nd, 4th, 8th, ... are compared with the rank's own read."""
-        self._received += 1
-        is_check_due = self._received.bit_count() == 1  # a power of two
+        """Apply a prefetched micro-batch, or compare it with the rank's own read."""
         # An evaluation may have changed state of the model that this read would set back.
-        can_adopt = not is_check_due and self._is_model_unchanged()
+        can_adopt = not self._is_check_due(prefetched) and self._is_model_unchanged()
         if can_adopt and self._hooks.merge_metrics(prefetched.metrics):
             if prefetched.generators is not None:
                 restore_generators(prefetched.generators)

@@ -12,18 +12,16 @@ import re
 import select
 import signal
 import socket
-import stat
-import sys
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-from workers.data.prefetch.created_files import CreatedFiles
+from workers.data.prefetch.confinement import Confinement, exit_worker, read_file_positions
 
 Key = tuple[int, int]
 """A step, and the index of a micro-batch in it."""
@@ -42,50 +40,57 @@ class Worker:
     """
 
     def __init__(self, read: Reader, patience: float) -> None:
-        self.pending: deque[Key] = deque()
+        self._pending: deque[Key] = deque()
+        self._results: deque[Any] = deque()
+        """Those of the first pending micro-batches."""
         self._patience = patience
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            positions = _read_file_positions()
-            created = CreatedFiles()
+            positions = read_file_positions()
             self._pid = os.fork()
             if self._pid == 0:
-                _serve(theirs, positions, created, read)
-        self._results = select.poll()
-        self._results.register(self._socket, select.POLLIN)
-        self.stop = weakref.finalize(self, _stop, self._pid, self._socket, created, patience)
+                _serve(theirs, positions, read)
+        self._poller = select.poll()
+        self._poller.register(self._socket, select.POLLIN)
+        self.stop = weakref.finalize(self, _stop, self._pid, self._socket, patience)
 
-    def request(self, key: Key) -> None:
-        """Queue a micro-batch, unless it is pending."""
-        if key not in self.pending:
-            self._socket.send(pickle.dumps(key), socket.MSG_DONTWAIT)
-            self.pending.append(key)
+    def receive(self, key: Key, upcoming: Iterable[Key], on_wait: Callable[[], None]) -> Any:
+        """Return a micro-batch, and queue the upcoming ones. A long wait calls `on_wait`."""
+        if not self._pending or self._pending[0] != key:  # the step is repeated, or the rank has other micro-batches
+            self.await_idle(on_wait)
+            self._pending.clear()
+            self._results.clear()
+        for each in (key, *upcoming):
+            if each not in self._pending:
+                self._socket.send(pickle.dumps(each), socket.MSG_DONTWAIT)
+                self._pending.append(each)
+        self._pending.popleft()
+        return self._results.popleft() if self._results else self._receive_next(on_wait)
 
-    def receive(self, key: Key, on_wait: Callable[[], None]) -> Any:
-        """Return a pending micro-batch, and discard those requested before it. A long wait calls `on_wait`."""
-        while True:
-            if not _await_read(self._pid, self._await_result, self._patience, on_wait):
-                raise TimeoutError("the worker has hung")
-            _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
-            if not descriptors:
-                raise ChildProcessError("the worker has exited")
-            with os.fdopen(descriptors[0], "rb") as file:
-                if self.pending.popleft() == key:
-                    file.seek(0)
-                    return pickle.load(file)
+    def await_idle(self, on_wait: Callable[[], None]) -> None:
+        """Wait for all queued micro-batches. A dataset need not be safe to read in two processes at once."""
+        while len(self._results) < len(self._pending):
+            self._results.append(self._receive_next(on_wait))
 
-    def _await_result(self, seconds: float) -> bool:
-        return bool(self._results.poll(1000 * seconds))
+    def _receive_next(self, on_wait: Callable[[], None]) -> Any:
+        if not _await_read(self._pid, lambda seconds: bool(self._poller.poll(1000 * seconds)), self._patience, on_wait):
+            raise TimeoutError("the worker has hung")
+        _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
+        if not descriptors:
+            raise ChildProcessError("the worker has exited")
+        with os.fdopen(descriptors[0], "rb") as file:
+            file.seek(0)
+            return pickle.load(file)
 
 
-def _stop(pid: int, channel: socket.socket, created: CreatedFiles, patience: float) -> bool:
+def _stop(pid: int, channel: socket.socket, patience: float) -> bool:
     """End the worker after its current read, and return whether a signal has ended it instead."""
-    channel.close()
+    with channel:
+        channel.shutdown(socket.SHUT_RDWR)  # a process that the program has forked since then keeps the socket open
     status = 0
     with suppress(ChildProcessError):  # the program has reaped it
         _await_read(pid, partial(_await_exit, pid), patience, lambda: None)
         _, status = os.waitpid(pid, 0)
-    created.remove()
     return os.WIFSIGNALED(status)
 
 
@@ -133,67 +138,18 @@ def _list_endless_waits(pid: int) -> list[str]:
     return counts
 
 
-def _serve(channel: socket.socket, positions: dict[int, int], created: CreatedFiles, read: Reader) -> NoReturn:
+def _serve(channel: socket.socket, positions: dict[int, int], read: Reader) -> NoReturn:
     try:
         gc.freeze()  # a collection would copy the rank's pages, and finalize its objects
-        _isolate_descriptors({channel.fileno(), created.descriptor}, positions)
-        _forbid_tensors()
         with suppress(OSError):
             Path("/proc/self/oom_score_adj").write_text("1000")
-        created.watch()
+        confinement = Confinement(channel.fileno(), positions)
         while request := channel.recv(256):
             result = read(pickle.loads(request))
-            created.keep()
+            confinement.end_read()
             with os.fdopen(os.memfd_create("micro-batch"), "wb") as file:
                 pickle.dump(result, file, pickle.HIGHEST_PROTOCOL)
                 file.flush()
                 socket.send_fds(channel, [b"."], [file.fileno()])
     finally:
-        os._exit(0)
-
-
-def _list_descriptors() -> list[int]:
-    return [number for number in map(int, os.listdir("/proc/self/fd")) if number > 2]
-
-
-def _read_file_positions() -> dict[int, int]:
-    """Return the offsets of open files. After the fork, the rank could move them before the worker looks."""
-    positions = {}
-    for number in _list_descriptors():
-        with suppress(OSError):  # closed meanwhile
-            if stat.S_ISREG(os.fstat(number).st_mode):
-                positions[number] = os.lseek(number, 0, os.SEEK_CUR)
-    return positions
-
-
-def _isolate_descriptors(kept: set[int], positions: dict[int, int]) -> None:
-    """Reopen files read-only with their own offsets, and make all other inherited descriptors unusable.
-
-    A shared offset would corrupt the reads of both processes. A shared socket would hide the rank's exit from peers.
-    """
-    unusable = os.open(os.devnull, os.O_PATH)
-    for number in set(_list_descriptors()) - {*kept, unusable}:
-        with suppress(OSError):
-            if number in positions:
-                reopened = os.open(f"/proc/self/fd/{number}", os.O_RDONLY | os.O_NONBLOCK)
-                os.lseek(reopened, positions[number], os.SEEK_SET)
-                os.dup2(reopened, number)
-                os.close(reopened)
-                continue
-        os.dup2(unusable, number)
-
-
-def _forbid_tensors() -> None:
-    """Exit on any use of MindSpore's runtime: its threads do not survive a fork, and the parameters here are stale."""
-    ms = sys.modules.get("mindspore")
-    if ms is None:
-        return
-    methods = {
-        ms.Tensor: "__init__ __getitem__ __setitem__ __array__ __int__ __float__ __bool__ asnumpy numpy item tolist",
-        ms.Parameter: "set_data assign_value",
-        ms.nn.Cell: "__call__",
-        ms.ops.Primitive: "__call__",
-    }
-    for owner, names in methods.items():
-        for name in names.split():
-            setattr(owner, name, lambda *args, **kwargs: os._exit(0))
+        exit_worker()
