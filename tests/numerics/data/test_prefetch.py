@@ -1,5 +1,6 @@
 """A prefetching loader must be indistinguishable from reading in the rank."""
 
+import asyncio
 import fcntl
 import multiprocessing
 import os
@@ -10,7 +11,8 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,16 +25,17 @@ from tests.support.eventually import eventually
 from tests.support.messages import has_code, pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import kind_of
-from workers.common.storage.folder import FolderStorage
 from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
 from workers.data.dataset import as_indexable
-from workers.data.prefetch import loader, worker
+from workers.data.order import _write_permutation
+from workers.data.prefetch import confinement, loader, worker
 from workers.data.prefetch.loader import is_input_bound
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
+from workers.snapshot.streams import _RecordingOpen
 
 pytestmark = pytest.mark.mindspore
 RANK = os.getpid()
@@ -47,6 +50,17 @@ def _always_prefetch(monkeypatch):
     monkeypatch.setattr(loader, "BACKOFF", 1000)
     monkeypatch.setattr(loader, "is_input_bound", lambda *_: True)
     monkeypatch.setattr(loader, "is_slower", lambda *_: False)
+
+
+@pytest.fixture(autouse=True)
+def _hide_files_of_other_tests(monkeypatch, tmp_path):
+    for name in ("list_own_mappings", "list_own_writers"):
+        list_all = getattr(confinement, name)
+        monkeypatch.setattr(confinement, name, partial(list_within, tmp_path, list_all))
+
+
+def list_within(folder, list_all):
+    return [each for each in list_all() if each.path.is_relative_to(folder)]
 
 
 def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=1 << 40, patience=30, warnings=None):
@@ -185,6 +199,8 @@ def read_rarely(read):
 CHANGES = {
     "write": lambda folder: np.save(folder / "new", X),
     "append": lambda folder: (folder / "old").open("a").close(),
+    "update": lambda folder: (folder / "old").open("r+b").close(),
+    "wrapped open": lambda folder: _RecordingOpen(set())(folder / "new", "w").close(),
     "create": lambda folder: os.close(os.open(folder / "new", os.O_CREAT | os.O_EXCL)),
     "mkdir": lambda folder: (folder / "new").mkdir(),
     "rename": lambda folder: (folder / "old").rename(folder / "new"),
@@ -215,7 +231,7 @@ def test_a_read_that_changes_no_file_is_prefetched(tmp_path):
 
     def read(index):
         tmp_path.mkdir(exist_ok=True)
-        np.memmap(tmp_path / "rows")
+        np.memmap(tmp_path / "rows", mode="r")
         with open(os.devnull, "wb") as nowhere:
             subprocess.run(["true"], stdout=nowhere, check=True)
         return index
@@ -225,10 +241,52 @@ def test_a_read_that_changes_no_file_is_prefetched(tmp_path):
 
 def test_muster_writes_its_own_caches_in_the_worker(tmp_path):
     def read(index):
-        FolderStorage(tmp_path).put("key", b"1")
+        _write_permutation(1, 0, 10, tmp_path)
         return index
 
     assert read_rarely(read)
+
+
+def test_a_child_of_the_worker_may_write(tmp_path):
+    def read(index):
+        child = multiprocessing.Process(target=lambda: (tmp_path / str(os.getppid())).write_text("1"))
+        child.start()
+        child.join()
+        return index * int((tmp_path / str(os.getpid())).read_text())
+
+    assert read_rarely(read)
+
+
+def test_a_program_with_a_writable_mapping_is_not_prefetched(tmp_path):
+    buffer = np.memmap(tmp_path / "buffer", mode="w+", shape=8)
+    assert count_prefetched(X) == 0
+    del buffer
+    assert count_prefetched(X) >= 8
+
+
+@pytest.mark.parametrize("mode", ["w", "a+"])
+def test_a_buffered_write_to_the_ranks_file_is_not_lost(mode, tmp_path):
+    with (tmp_path / "seen").open(mode) as file:
+        file.write("begun," * (mode == "w"))  # the worker cannot discard the buffer of a file that it has reopened
+        assert not read_rarely(lambda index: file.write("rare") and index)
+    assert (tmp_path / "seen").read_text() == "begun," * (mode == "w") + "rare"
+
+
+def test_the_rank_repeats_a_read_that_has_caught_an_error():
+    loop = asyncio.new_event_loop()
+
+    def read(index):
+        try:
+            return loop.run_until_complete(asyncio.sleep(0.001, index)) if index == RARE else {}[index]
+        except KeyError:  # control flow
+            return index
+        except OSError:
+            return index + 1
+
+    with closing(loop):
+        steps = list(read_steps(np.arange(200), read))
+        assert [seen for seen, _ in steps] == [seen for seen, _ in read_steps(np.arange(200), read, prefetch=False)]
+    assert any(in_worker for _, in_worker in steps[:8])
 
 
 @pytest.mark.parametrize("name", ["connection", "log", "lock file"])
@@ -380,7 +438,7 @@ def test_late_difference_fails_the_job():
 def test_no_worker_without_memory_or_benefit(monkeypatch):
     assert count_prefetched(X, memory=1 << 20) == 0
     monkeypatch.setattr(loader, "is_slower", lambda *_: True)
-    assert count_prefetched(X) == 0
+    assert count_prefetched(X) <= 3, "its trial ends with the first step that the rank does not compare"
     times = [loader.ReadTime(0.1, 0.02), loader.ReadTime(1, 0.02), loader.ReadTime(0.004, 0.002)]
     assert [is_input_bound(each, 4, 1) for each in times] == [True, False, False]
 
@@ -400,6 +458,21 @@ def test_reading_that_computes_needs_an_idle_core(monkeypatch, is_idle, sleeps, 
     monkeypatch.setattr(loader, "read_idle_seconds", lambda: clock.wall * is_idle)
     monkeypatch.setattr(loader, "is_input_bound", is_input_bound)
     assert any(in_worker for _, in_worker in read_steps(X, read)) == forks
+
+
+def test_the_trial_of_a_worker_omits_the_steps_that_are_read_twice(monkeypatch):
+    clock = SimpleNamespace(wall=1.0)
+    trials = []
+
+    def read(item):
+        clock.wall += 1  # the worker advances its own copy
+        return item
+
+    monkeypatch.setattr(loader, "time", SimpleNamespace(perf_counter=lambda: clock.wall, thread_time=float))
+    monkeypatch.setattr(loader, "is_slower", lambda trial, baseline: trials.append(trial.reading))
+    for _ in read_steps(X, read):
+        clock.wall += 0.5
+    assert trials == [0]
 
 
 def test_only_usable_cores_count_as_idle(monkeypatch):

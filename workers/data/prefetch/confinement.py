@@ -6,42 +6,89 @@ the worker must not begin the write. An audit hook sees Python's writes, but not
 An exception would not do: many datasets catch every error, and return another sample or delete the file instead.
 """
 
+import gc
+import io
 import multiprocessing.synchronize
 import multiprocessing.util
 import os
+import re
 import socket
 import stat
 import sys
 from contextlib import suppress
 from fcntl import F_GETFL, fcntl
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-WRITE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
-"""Plain O_RDWR is no sign of a write, because it is the default of `numpy.memmap`."""
+from workers.data.descriptors import list_own_mappings, list_own_writers
+
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 FILE_EVENTS = frozenset({"open", "os.link", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.symlink"})
 LOCK_EVENTS = frozenset({"fcntl.flock", "fcntl.lockf"})
+WATCHED_EVENTS = FILE_EVENTS | LOCK_EVENTS
 OWN_FOLDER = f"{Path(__file__).parents[2]}/"
+DATA_FOLDER = f"{Path(__file__).parents[1]}/"
+SHARED_BY_DESIGN = re.compile(
+    r"^(?!/)|^/(memfd:|SYSV|anon_hugepage|dev/(?!shm/))|/(sem\.|pym-|psm_)[^/]*$|(-shm|-lock|/lock\.mdb|/phase)$"
+)
+"""The mappings of Muster, of drivers and of `multiprocessing`, and the lock tables of SQLite and LMDB."""
+BUFFERED_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
 TENSOR_METHODS = "__init__ __getitem__ __setitem__ __array__ __int__ __float__ __bool__ asnumpy numpy item tolist"
+
+
+def find_writable_mapping() -> Path | None:
+    """Return a file that the program has mapped for writing. A worker would share its bytes, but not their index."""
+    writable = (each.path for each in list_own_mappings() if each.is_writable)
+    return next((path for path in writable if not SHARED_BY_DESIGN.search(str(path))), None)
 
 
 class Confinement:
     """Confines the calling process, which has just been forked. `positions` are from `read_file_positions`."""
 
     def __init__(self, channel: int, positions: dict[int, int]) -> None:
+        self._files = _list_buffered_files()
         self._written = _isolate_descriptors(channel, positions)
+        self._take_written()  # the rank writes what its buffers held at the fork
         _forget_acquisitions()
         _forbid_tensors()
         sys.dont_write_bytecode = True
-        sys.addaudithook(_forbid_writes)
+        sys.addaudithook(partial(_forbid_writes, os.getpid()))
 
     def end_read(self) -> None:
         """Exit if the latest read wrote to a connection or a file of the rank, even if it caught the error."""
-        with suppress(BlockingIOError):
-            self._written.recv(1)
+        if self._take_written():
             exit_worker()
         _forget_acquisitions()
+
+    def _take_written(self) -> bool:
+        """Return whether anything was written since the last call. Flushing a file that was reopened raises."""
+        for file in self._files:
+            if not file.closed:
+                file.flush()
+        size = 0
+        with suppress(BlockingIOError):
+            while chunk := self._written.recv(1 << 16):
+                size += len(chunk)
+        return size > 0
+
+
+def _list_buffered_files() -> list[Any]:
+    """Return the objects that buffer writes to files. The search copies the rank's pages, so it needs such a file."""
+    numbers = {each.number for each in list_own_writers() if each.number > 2}
+    if not numbers:
+        return []
+    gc.unfreeze()
+    objects = gc.get_objects()  # noqa: TID251 - a new fork has no other thread
+    candidates = [each for each in objects if issubclass(type(each), BUFFERED_FILES)]
+    gc.freeze()
+    files = []
+    for file in candidates:
+        with suppress(OSError, ValueError):  # it is closed, or has no descriptor
+            if file.fileno() in numbers:
+                files.append(file)
+    return files
 
 
 def _forget_acquisitions() -> None:
@@ -127,7 +174,9 @@ def _forbid_tensors() -> None:
             setattr(owner, name, exit_worker)
 
 
-def _forbid_writes(event: str, arguments: tuple[Any, ...]) -> None:
+def _forbid_writes(worker: int, event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in WATCHED_EVENTS or os.getpid() != worker:  # the exit of a child would look like success
+        return
     if event in FILE_EVENTS and _changes_file(event, arguments) and not _is_own_call(sys._getframe(1)):
         exit_worker()
     if event in LOCK_EVENTS and stat.S_ISSOCK(os.fstat(arguments[0]).st_mode):  # the rank's lock file was replaced
@@ -143,12 +192,17 @@ def _changes_file(event: str, arguments: tuple[Any, ...]) -> bool:
 
 
 def _is_own_call(frame: FrameType | None) -> bool:
-    """Return whether Muster itself writes, as it does for an epoch's permutation. Its caches are safe to share."""
+    """Return whether Muster's data code writes, as for an epoch's permutation. Its caches are safe to share.
+
+    Muster's other frames may only pass on the user's call, as the wrapper of `open` in an elastic script does.
+    """
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         file = frame.f_code.co_filename
         is_standard = package in sys.stdlib_module_names and file.startswith((os.path.dirname(os.__file__), "<frozen"))
-        if not is_standard and package != "numpy":
-            return file.startswith(OWN_FOLDER)
+        if file.startswith(DATA_FOLDER):
+            return True
+        if not (is_standard or package == "numpy" or file.startswith(OWN_FOLDER)):
+            return False
         frame = frame.f_back
     return False

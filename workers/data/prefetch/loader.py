@@ -19,6 +19,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.feed import Feed, LoadedBatch, are_equal, to_aligned
 from workers.data.prefetch.announcer import Announcer
+from workers.data.prefetch.caught_errors import CaughtErrors
+from workers.data.prefetch.confinement import find_writable_mapping
 from workers.data.prefetch.worker import Key, Worker
 from workers.data.seeding import capture_generators, restore_generators
 from workers.numerics.sampling import Sampling
@@ -101,6 +103,7 @@ class Prefetched:
     metrics: dict[str, tuple[float, float]]
     generators: Any
     seconds: float
+    has_caught_error: bool
 
 
 class Loader:
@@ -116,7 +119,10 @@ class Loader:
         self._micro_batches = range(0)
         self._latest = -1
         self._received = 0
+        self._received_before_step = 0
         self._slow_read_seconds = 0.0
+        self._caught_errors: CaughtErrors | None = None
+        """Set only in the worker."""
         self._window: list[ReadTime] = []
         self._window_scale = 1
         self._window_began = 0.0
@@ -146,7 +152,9 @@ class Loader:
             self._micro_batches = micro_batches
             return
         now = time.perf_counter()
-        self._window.append(ReadTime(now - self._step_began, self._reading, self._waiting))
+        # Half of a new worker's first steps read twice for a comparison, which would make it look slow.
+        if self._received.bit_length() == self._received_before_step.bit_length():
+            self._window.append(ReadTime(now - self._step_began, self._reading, self._waiting))
         length = min(len(self._window) / WINDOW_STEPS, (now - self._window_began) / WINDOW_SECONDS)
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
@@ -157,6 +165,7 @@ class Loader:
             self._adapt(summarize_steps(self._window), idle_cores, self._safeguards)
             self._begin_window(now)
         self._step_began = now
+        self._received_before_step = self._received
         self._reading = 0.0
         self._waiting = 0.0
         self._latest = -1
@@ -173,6 +182,9 @@ class Loader:
             if baseline is not None and is_slower(measured, baseline):
                 self._back_off("steps were faster without it")
         elif is_input_bound(measured, len(self._micro_batches), idle_cores) and safeguards.can_fork():
+            if path := find_writable_mapping():
+                self._back_off(f"{path} is mapped for writing")
+                return
             self._baseline = measured
             timeout = max(safeguards.patience, TIMEOUT_STEPS * measured.total)
             batch_seconds = measured.reading / max(1, len(self._micro_batches))
@@ -244,11 +256,12 @@ class Loader:
         return prefetched
 
     def _is_check_due(self, prefetched: Prefetched) -> bool:
-        """Select the 1st, 2nd, 4th, 8th, ... micro-batch, and each slow one.
+        """Select the 1st, 2nd, 4th, 8th, ... micro-batch, and each that may have replaced a sample after an error.
 
-        A slow read may have waited for a thread that only the rank has, and returned another sample after a timeout.
+        A library's handlers are not traced. Its slow read may have timed out on a thread that only the rank has.
         """
-        return self._received.bit_count() == 1 or prefetched.seconds > self._slow_read_seconds
+        is_suspect = prefetched.has_caught_error or prefetched.seconds > self._slow_read_seconds
+        return is_suspect or self._received.bit_count() == 1
 
     def _adopt(self, prefetched: Prefetched, key: Key) -> LoadedBatch:
         """Apply a prefetched micro-batch, or compare it with the rank's own read."""
@@ -260,7 +273,7 @@ class Loader:
             return LoadedBatch(prefetched.batch.ids, tuple(map(to_aligned, prefetched.batch.arrays)))
         own = self._read(key)
         if not are_equal(own.arrays, prefetched.batch.arrays):
-            if self._received > 2:  # the rank has trained on unchecked micro-batches
+            if self._received > 2 and not prefetched.has_caught_error:  # unchecked micro-batches may have differed too
                 raise ProgramError(Reason.of("data_prefetch_differs"))
             self._back_off("the worker read other values than the rank")
             self._safeguards = None
@@ -268,10 +281,12 @@ class Loader:
 
     def _read_in_worker(self, key: Key) -> Prefetched:
         self._hooks.take_metrics()  # those that the rank had recorded before the fork
+        self._caught_errors = self._caught_errors or CaughtErrors()
         began = time.perf_counter()
         batch = self._read(key)
         seconds = time.perf_counter() - began
+        has_caught_error = self._caught_errors.end_read()
         if not self._is_model_unchanged():
             raise SystemExit
         generators = None if self._feed.is_plain else capture_generators()
-        return Prefetched(batch, self._hooks.take_metrics(), generators, seconds)
+        return Prefetched(batch, self._hooks.take_metrics(), generators, seconds, has_caught_error)
