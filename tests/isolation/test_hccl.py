@@ -36,7 +36,7 @@ def test_only_a_team_with_an_account_uses_hccl():
         with installation.running("--isolation=teams", "--team-account=mapped=nobody") as muster:
             assert has_code(installation.cli("doctor").stdout, "hccl_unchecked")
             status = add_libraries(read_node_status(read_devices(["npu"])), os.environ)
-            write_record(installation.home, status.machine, "node", HcclRecord("", status.software, ()))
+            write_record(installation.home, status.machine, "node", HcclRecord("", status.software, (), ranks=2))
             for team in ("mapped", "unmapped"):
                 muster.client.create_team(team)
             mapped = train(muster.client, "mapped")
