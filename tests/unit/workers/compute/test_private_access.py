@@ -17,6 +17,7 @@ PACKAGES = "collectives", "compute", "conformance", "data", "rank", "recipes", "
 OTHER_OWNERS = {"atexit", "np", "os", "runpy", "threading"}
 OTHER_NAMES = {"_daemonic", "_exit", "_fields", "_handle", "_handlerList", "_inst", "_NumpySlicesDataset"}
 OTHER_NAMES |= {"_csv", "_getframe", "_io", "_urandom", "_sqlite3"}
+OTHER_NAMES |= {"_after_fork", "_afterfork_registry", "_count", "_semlock"}
 """Private names of the standard library, and one class name whose absence only makes a script's resume slower."""
 RECIPE_HOOKS = {"_count_expert_tokens", "_create_rollouts", "_load_teacher", "_select_decoding"}
 RECIPE_HOOKS |= {"_allow_token_selection", "_has_large_steps", "_joinable_samples", "_pack_text"}
