@@ -22,6 +22,7 @@ from tests.numerics.runtime.test_dropout import murmur
 from tests.support.messages import pattern
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.storage.checkpoints.index import TensorSpec, build_header
+from workers.common.wire.activity import ActivityPage
 from workers.compute.device.faults import HARDWARE_FAULT
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import Mesh
@@ -31,7 +32,11 @@ PROGRAM = ROOT / "tests" / "programs" / "device_layers"
 WIDTH = 160
 RANK = 8
 MICRO_BATCHES = 4
-PAGE = SimpleNamespace(enter=lambda *_: None)
+
+
+def open_page():
+    with tempfile.TemporaryDirectory() as folder:
+        return ActivityPage(Path(folder) / "phase")
 
 
 @pytest.fixture(scope="module")
@@ -68,9 +73,9 @@ def train(**options):
     with tempfile.TemporaryDirectory() as folder:
         prepared = prepare_job(folder, **options)
     engine = prepared.step
-    step(prepared, 0, 1, PAGE)
+    step(prepared, 0, 1, open_page())
     with record() as trace:
-        engine.compute(1, (0, MICRO_BATCHES), PAGE, lambda: None)
+        engine.compute(1, (0, MICRO_BATCHES), open_page(), lambda: None)
     gc.collect()
     before = read_pool(USED)
     engine.executor.forward(MicroBatch((0, 0, 0), len(engine.last_batch[0]), engine.last_batch), 0, None)
@@ -181,7 +186,7 @@ def measure_memory(**options):
     gc.collect()
     with tempfile.TemporaryDirectory() as folder, patch.multiple(profile_blocks.__module__, MAX_RUNS=1):
         prepared = prepare_job(folder, **options)
-        step(prepared, 0, 1, PAGE)
+        step(prepared, 0, 1, open_page())
         peak = prepared.step.read_peak_device_memory()
         profile = profile_blocks(prepared.partitioner.program, prepared.partitioner.memory)
     return peak, choices(msgspec.structs.replace(profile, copied=1e9), 1)[0]

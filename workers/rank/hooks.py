@@ -85,9 +85,7 @@ class Warner(Hook):
         engine = rank_state.engine
         step = rank_state.state.step
         idle_experts = engine.expert_load.end_step(step, rank_state.steps_total)
-        for text in filter(None, (*engine.warnings, *engine.loader.warnings, idle_experts)):
+        for text in filter(None, (*engine.take_warnings(), idle_experts)):
             rank_state.channel.record(
                 Record("note", self._generation.plan.generation, step, str(text), 0.0, text.parts)
             )
-        engine.warnings.clear()
-        engine.loader.warnings.clear()

@@ -335,9 +335,8 @@ class Trainer:
         if (why := find_missing_update(rank_state.step_monitor.history, step)) is not None:
             raise ProgramError(why)
         stopped_early = step < rank_state.steps_total
-        if stopped_early:
-            with rank_state.page.within(Activity.FETCH):
-                rank_state.engine.verify_data()  # this step has been evaluated, but lacks a last step's data check
+        if stopped_early:  # this step has been evaluated, but lacks a last step's data check
+            rank_state.engine.verify_data(rank_state.page)
         else:
             self._evaluator.evaluate()
         self._save_last_step()

@@ -12,6 +12,7 @@ import numpy as np
 import xxhash
 
 from benchmarks.studies.rehearsal.tensors import Share
+from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.cpu import numeric_cpu
@@ -79,7 +80,6 @@ class SimulatedStep(Step):
         self.clock = Clock()
         self.expert_load = ExpertLoad()
         self.update_metrics = {}
-        self.warnings = []
         self.observe_update = None
         self._partition = partition
 
@@ -122,6 +122,10 @@ class SimulatedStep(Step):
     def measure_update(self, *, is_sampled: bool = False) -> LocalStats:
         """See Step.measure_update. Each gradient has a norm of 1."""
         return LocalStats(self._partition.squares, 1e-4, self._partition.digests)
+
+    def take_warnings(self) -> list[Reason]:
+        """Return no warnings."""
+        return []
 
     def enter(self, *arguments: object) -> None:
         """Do nothing: the passes do not communicate."""

@@ -21,6 +21,7 @@ from workers.collectives.group import Group, Outgoing
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import sum_tied_gradients
 from workers.collectives.transport import Transport
+from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.arrays import LINK
@@ -103,8 +104,7 @@ class Step(PassRunner):
                 self.feed.announce_first_batch()
         is_last_step = step + 1 == self._hooks.steps
         if is_last_step or (step + 1) % DATA_CHECK_STEPS == 0:
-            page.enter(Activity.FETCH, step)
-            self.verify_data()
+            self.verify_data(page)
         fetch = self._fetch if self.rollouts is None else self.rollouts.load(step, micro_batches)
         sums = self._create_accumulator(step, micro_batches)
         on_begin(sums)
@@ -180,9 +180,17 @@ class Step(PassRunner):
         """Return the most bytes that this process has had allocated on an accelerator, including its startup."""
         return 0 if is_cpu_target() else read_pool(HIGH_WATER_MARK)
 
-    def verify_data(self) -> None:
+    def verify_data(self, page: ActivityPage) -> None:
         """Read the first batch again, and raise ProgramError if it has changed."""
-        self.feed.verify_first_batch()
+        with page.within(Activity.FETCH):
+            self.feed.verify_first_batch()
+
+    def take_warnings(self) -> list[Reason]:
+        """Return the warnings of the passes and the loader since the last call."""
+        warnings = [*self.warnings, *self.loader.warnings]
+        self.warnings.clear()
+        self.loader.warnings.clear()
+        return warnings
 
     def enter(self, transport: Transport, groups: RankGroups, page: ActivityPage) -> None:
         """Attach to a generation, and keep only the buffers that this rank's share of the micro-batches needs."""
