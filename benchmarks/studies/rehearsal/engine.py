@@ -12,7 +12,6 @@ import numpy as np
 import xxhash
 
 from benchmarks.studies.rehearsal.tensors import Share
-from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.cpu import numeric_cpu
@@ -76,10 +75,12 @@ class SimulatedStep(Step):
         self.model = _create_model(partition)
         self.sampling = sampling
         self.feed = cast(Any, SimpleNamespace(dataset=None))
+        self.loader = cast(Any, SimpleNamespace(warnings=[], stop=lambda: None))
         self.tp_group = cast(Any, SimpleNamespace(zeros=aligned_zeros))
         self.clock = Clock()
         self.expert_load = ExpertLoad()
         self.update_metrics = {}
+        self.warnings = []
         self.observe_update = None
         self._partition = partition
 
@@ -122,10 +123,6 @@ class SimulatedStep(Step):
     def measure_update(self, *, is_sampled: bool = False) -> LocalStats:
         """See Step.measure_update. Each gradient has a norm of 1."""
         return LocalStats(self._partition.squares, 1e-4, self._partition.digests)
-
-    def take_warnings(self) -> list[Reason]:
-        """Return no warnings."""
-        return []
 
     def enter(self, *arguments: object) -> None:
         """Do nothing: the passes do not communicate."""
