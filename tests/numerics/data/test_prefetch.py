@@ -1,7 +1,10 @@
 """A prefetching loader must be indistinguishable from reading in the rank."""
 
 import asyncio
+import bz2
 import fcntl
+import gzip
+import lzma
 import multiprocessing
 import os
 import random
@@ -264,12 +267,41 @@ def test_a_program_with_a_writable_mapping_is_not_prefetched(tmp_path):
     assert count_prefetched(X) >= 8
 
 
+def write_rarely(file, text):
+    """Write while reading the sample RARE, and return what the rank wrote. Its check of seeding may repeat a read."""
+    writes = []
+    assert not read_rarely(lambda index: writes.append(file.write(text)) or index)
+    assert writes
+    return text * len(writes)
+
+
 @pytest.mark.parametrize("mode", ["w", "a+"])
 def test_a_buffered_write_to_the_ranks_file_is_not_lost(mode, tmp_path):
     with (tmp_path / "seen").open(mode) as file:
         file.write("begun," * (mode == "w"))  # the worker cannot discard the buffer of a file that it has reopened
-        assert not read_rarely(lambda index: file.write("rare") and index)
-    assert (tmp_path / "seen").read_text() == "begun," * (mode == "w") + "rare"
+        written = write_rarely(file, "rare")
+    assert (tmp_path / "seen").read_text() == "begun," * (mode == "w") + written
+
+
+@pytest.mark.parametrize("codec", [gzip, bz2, lzma], ids=lambda codec: codec.__name__)
+@pytest.mark.parametrize(("mode", "text"), [("wb", b"rare"), ("wt", "rare")])
+def test_a_compressed_write_to_the_ranks_file_is_not_lost(codec, mode, text, tmp_path):
+    with codec.open(tmp_path / "seen", mode) as file:
+        written = write_rarely(file, text)
+    with codec.open(tmp_path / "seen", mode.replace("w", "r")) as file:
+        assert file.read() == written
+
+
+def test_the_rank_repeats_a_read_whose_only_handler_is_rarely_called():
+    def read(index):
+        try:
+            if os.getpid() != RANK:
+                raise OSError("the fork broke the connection")
+        except OSError:
+            return index + 1
+        return index
+
+    assert not read_rarely(read)
 
 
 def test_the_rank_repeats_a_read_that_has_caught_an_error():
@@ -309,7 +341,7 @@ def test_a_dataset_cannot_hide_its_use_of_the_ranks_descriptors(name, tmp_path):
         assert not read_rarely(read)
 
 
-def test_a_sample_that_replaces_one_after_a_timeout_is_refused(monkeypatch):
+def test_a_sample_that_a_library_replaces_after_a_timeout_is_refused(monkeypatch):
     monkeypatch.setattr(loader, "MIN_SLOW_SECONDS", 0.1)
     monkeypatch.setattr(loader, "SLOW_READ_FACTOR", 0)
     with ThreadPoolExecutor(1) as pool:
@@ -321,6 +353,7 @@ def test_a_sample_that_replaces_one_after_a_timeout_is_refused(monkeypatch):
             except TimeoutError:
                 return index + 1
 
+        read.__code__ = read.__code__.replace(co_filename="/lib/site-packages/reader.py")
         with pytest.raises(ProgramError, match=pattern("data_prefetch_differs")):
             read_rarely(read)
 

@@ -3,7 +3,7 @@
 Many datasets return another sample after any error. The fork itself can cause one, since an event loop, a database
 connection or a thread of the rank does not work in the worker. The rank therefore repeats such a read.
 
-Tracing slows Python down, so it ends after the first read unless that has called a function with an `except` clause.
+Tracing slows Python down, but any read may be the first to call a handler. A worker that is too slow fails its trial.
 """
 
 import dis
@@ -15,7 +15,7 @@ from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any
 
-from workers.data.prefetch.confinement import OWN_FOLDER
+from workers.common.error_text import OWN_FOLDER
 
 CONTROL_FLOW = LookupError, AttributeError, StopIteration, StopAsyncIteration, GeneratorExit
 """Errors that ordinary code catches in every read."""
@@ -27,22 +27,19 @@ class CaughtErrors:
     """Traces the calling thread."""
 
     def __init__(self) -> None:
-        self._has_handler = False
         self._has_error = False
         sys.settrace(self._trace_call)
 
     def end_read(self) -> bool:
         """Return whether the latest read has met an error in a function that may catch it."""
-        if not self._has_handler:
-            sys.settrace(None)
         has_error = self._has_error
         self._has_error = False
         return has_error
 
     def _trace_call(self, frame: FrameType, event: str, argument: Any) -> Tracer | None:
-        if not _has_user_handler(frame.f_code):
+        code = frame.f_code
+        if not code.co_exceptiontable or not _has_user_handler(code):  # hashing a code object is slow
             return None
-        self._has_handler = True
         frame.f_trace_lines = False
         return self._trace_error
 

@@ -6,8 +6,11 @@ the worker must not begin the write. An audit hook sees Python's writes, but not
 An exception would not do: many datasets catch every error, and return another sample or delete the file instead.
 """
 
+import bz2
 import gc
+import gzip
 import io
+import lzma
 import multiprocessing.synchronize
 import multiprocessing.util
 import os
@@ -22,19 +25,21 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
+from workers.common.error_text import OWN_FOLDER
 from workers.data.descriptors import list_own_mappings, list_own_writers
 
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 FILE_EVENTS = frozenset({"open", "os.link", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.symlink"})
 LOCK_EVENTS = frozenset({"fcntl.flock", "fcntl.lockf"})
 WATCHED_EVENTS = FILE_EVENTS | LOCK_EVENTS
-OWN_FOLDER = f"{Path(__file__).parents[2]}/"
 DATA_FOLDER = f"{Path(__file__).parents[1]}/"
 SHARED_BY_DESIGN = re.compile(
     r"^(?!/)|^/(memfd:|SYSV|anon_hugepage|dev/(?!shm/))|/(sem\.|pym-|psm_)[^/]*$|(-shm|-lock|/lock\.mdb|/phase)$"
 )
 """The mappings of Muster, of drivers and of `multiprocessing`, and the lock tables of SQLite and LMDB."""
 BUFFERED_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
+COMPRESSED_FILES = gzip.GzipFile, bz2.BZ2File, lzma.LZMAFile
+"""A compressor can hold back what was written, even after a flush."""
 TENSOR_METHODS = "__init__ __getitem__ __setitem__ __array__ __int__ __float__ __bool__ asnumpy numpy item tolist"
 
 
@@ -48,7 +53,9 @@ class Confinement:
     """Confines the calling process, which has just been forked. `positions` are from `read_file_positions`."""
 
     def __init__(self, channel: int, positions: dict[int, int]) -> None:
-        self._files = _list_buffered_files()
+        files = _list_buffered_files()
+        self._files = [file for file in files if isinstance(file, BUFFERED_FILES)]
+        self._sizes = {file: file.tell() for file in files if isinstance(file, COMPRESSED_FILES) and file.writable()}
         self._written = _isolate_descriptors(channel, positions)
         self._take_written()  # the rank writes what its buffers held at the fork
         _forget_acquisitions()
@@ -58,7 +65,7 @@ class Confinement:
 
     def end_read(self) -> None:
         """Exit if the latest read wrote to a connection or a file of the rank, even if it caught the error."""
-        if self._take_written():
+        if self._take_written() or any(file.closed or file.tell() != size for file, size in self._sizes.items()):
             exit_worker()
         _forget_acquisitions()
 
@@ -81,11 +88,11 @@ def _list_buffered_files() -> list[Any]:
         return []
     gc.unfreeze()
     objects = gc.get_objects()  # noqa: TID251 - a new fork has no other thread
-    candidates = [each for each in objects if issubclass(type(each), BUFFERED_FILES)]
+    candidates = [each for each in objects if issubclass(type(each), BUFFERED_FILES + COMPRESSED_FILES)]
     gc.freeze()
     files = []
     for file in candidates:
-        with suppress(OSError, ValueError):  # it is closed, or has no descriptor
+        with suppress(OSError, ValueError, AttributeError):  # it is closed, or has no descriptor
             if file.fileno() in numbers:
                 files.append(file)
     return files
