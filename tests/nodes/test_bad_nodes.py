@@ -15,6 +15,7 @@ import pytest
 from benchmarks.service import Service, run_cli, running
 from service.settings import ROOT, load_settings
 from tests.support.eventually import eventually
+from workers.compute.engine.step import DATA_CHECK_STEPS
 from workers.local import run_local
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
@@ -102,6 +103,8 @@ def replace_straggler(job: PacedJob) -> None:
 def replace_stale_node(job: PacedJob) -> None:
     """Give a node other data. An audit finds that, and after `uncordon` the startup probe does."""
     client = job.service.client
+    # A rank that reads its first batch again before an audit fails the job, because its data was modified.
+    job.wait_steps(-client.job(job.id)["step"] % DATA_CHECK_STEPS)
     node = job.list_nodes()[0]
     with job.with_fault("stale", node):
         job.wait_without(node)
