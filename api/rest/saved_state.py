@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from api.rest.app import create_app
 from api.rest.auth import AuthConfig, Role
 from api.rest.problems import problem_response
-from api.rest.server import new_job_id
+from api.rest.server import SERVER_OPTIONS, new_job_id
 from service.backend import Backend
 from service.clock import utc_now
 from service.errors import ServiceError
@@ -58,9 +58,7 @@ def serving_saved_state(home: Path) -> Iterator[tuple[str, str, datetime]]:
         tokens = {role: secrets.token_hex(32) for role in Role}
         app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now))
         saver = ChangeSaver(app, backend, settings, version)
-        server = uvicorn.Server(
-            uvicorn.Config(saver, log_level="warning", access_log=False, timeout_graceful_shutdown=2)
-        )
+        server = uvicorn.Server(uvicorn.Config(saver, **SERVER_OPTIONS))
         thread = threading.Thread(target=server.run, args=([listener],), name="api", daemon=True)
         thread.start()
         try:

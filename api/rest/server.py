@@ -4,6 +4,7 @@ import os
 import secrets
 import signal
 import ssl
+from typing import Any
 
 import structlog
 import uvicorn
@@ -25,6 +26,14 @@ from workers.common.storage.backends import open_home_storage
 from workers.common.wire.hub_access import read_hub_access
 
 ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
+SERVER_OPTIONS: dict[str, Any] = {
+    "log_level": "warning",
+    "access_log": False,
+    "timeout_graceful_shutdown": 2,
+    # Clients must drop an idle connection first, or a request can meet its closing and be reset. The SDK reuses one
+    # for 5 seconds, which is also uvicorn's default, and load balancers commonly do so for 60.
+    "timeout_keep_alive": 75,
+}
 
 log = structlog.get_logger()
 
@@ -84,9 +93,7 @@ def run_api(settings: Settings) -> int:
         app,
         host=settings.listen,
         port=settings.api_port,
-        log_level="warning",
-        access_log=False,
-        timeout_graceful_shutdown=2,
         ssl_context_factory=None if tls is None else lambda *_: tls,
+        **SERVER_OPTIONS,
     )
     return 0

@@ -3,12 +3,15 @@
 import io
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
 import time
 import zipfile
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -153,6 +156,17 @@ def run_of(http: httpx.Client, server: str, job: str) -> Any:
     except httpx.HTTPError:
         return None
     return next(iter(found.get("runs", [])), None)
+
+
+def test_the_api_keeps_an_idle_connection_for_longer_than_the_sdk_reuses_it(muster: Muster) -> None:
+    """Otherwise the API can close a connection just as the SDK sends a request on it."""
+    with closing(HTTPConnection("127.0.0.1", load_settings(muster.home).api_port)) as connection:
+        connection.request("GET", "/healthz")
+        response = connection.getresponse()
+        response.read()
+        assert response.status == 200
+        ended, _, _ = select.select([connection.sock], [], [], httpx.Limits().keepalive_expiry + 1)
+        assert not ended
 
 
 def test_doctor_checks_every_node(muster: Muster) -> None:
