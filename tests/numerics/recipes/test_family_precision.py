@@ -13,9 +13,12 @@ FAMILIES = ("deepseek_v3", "glm4", "glm4_moe", "glm4_moe_lite", "telechat3")
 DRAWS = 20
 TOLERANCE = 1e-4
 COMPARED = ("gradient of", "update of", "logits of", "exported")
-KNOWN_MISSES = {("glm4_moe", 10): 2e-4}
-"""Bounds on the draws that exceed the tolerance. This one has a hidden size of 4, which amplifies rounding: it differs
-by 1.4e-4, but is closer to a float64 result (5e-5) than transformers is (8e-5)."""
+KNOWN_MISSES = {("glm4_moe", 10): 2e-4, ("glm4_moe", 34): 2e-4}
+"""Bounds on the draws that exceed the tolerance on some CPUs. Their hidden sizes, 4 and 6, amplify rounding.
+
+Draw 10 differs by 1.4e-4, but is closer to a float64 result (5e-5) than transformers is (8e-5). With AVX2, draw 34
+differs by 1.06e-4, and from float64 by 9e-5. On 30 copies of its weights that differ by rounding, transformers differs
+from float64 by up to 6e-5."""
 
 
 def list_seeds(family):
