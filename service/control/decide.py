@@ -242,7 +242,7 @@ def _has_lost_member(draft: Draft) -> bool:
 
 def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     """Commit the ranks' addresses once all are ready, the lineage is sealed, and their probes agree."""
-    if draft.live.seal is None or not all(report.state == "ready" for report in reports):
+    if not draft.seen.has_seal(draft.live.number) or not all(report.state == "ready" for report in reports):
         return
     if (refusal := vote_on_probe(draft, reports)) is not None:
         fail(draft, refusal)

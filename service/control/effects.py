@@ -145,10 +145,11 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
     if after is not None:
         return _send_plan(job.id, after, seen, plan_of(snapshot, after, term))
     match job.phase:
-        case Phase.LAUNCHING if generation.seal is None:
-            return [SealLineage(job.id, generation.number, job.step)]
         case Phase.LAUNCHING if generation.addresses:
             return _send_plan(job.id, generation, seen, plan_of(snapshot, generation, term))
+        # A new controller checks a recorded seal too: the database may have lost the restart that added a later one.
+        case Phase.LAUNCHING if generation.seal is None or not seen.has_seal(generation.number):
+            return [SealLineage(job.id, generation.number, job.step)]
         case Phase.RUNNING | Phase.REGROUPING:
             commands = _standby_commands(snapshot, generation, seen, term)
             for host, command in plan_measurements(snapshot, generation, seen, term).items():

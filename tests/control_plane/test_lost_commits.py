@@ -46,6 +46,27 @@ def test_generations_that_only_the_storage_knows_are_skipped(run, restarts):
     assert (live["number"] > newest, live["from_step"], live["why_parts"]["kind"]) == (True, latest, "commits_lost")
 
 
+def test_a_launch_that_the_database_revives_does_not_train_behind_a_later_seal(run):
+    """That seal would void each of its checkpoints."""
+    requests = RequestStore(run.engine)
+
+    def launch_again():
+        requests.pause("mine", True, run.now)
+        advance_until(run, "WAITING")
+        requests.pause("mine", False, run.now)
+        advance_until(run, "LAUNCHING")
+        while list_generations(run)[-1]["seal"] is None:
+            run.turn()  # the ranks do not advance, so they get no plan
+        return list_generations(run)[-1]["number"]
+
+    launch_again()
+    with losing_commits(run):
+        newest = launch_again()
+    replace_leader(run)
+    advance_until(run, "RUNNING")
+    assert list_generations(run)[-1]["number"] > newest
+
+
 def test_a_job_whose_hosts_have_seen_a_lost_term_restarts(run):
     with losing_commits(run):
         run.world.hosts[HostName("mine", 1)].term = 3

@@ -105,6 +105,10 @@ class Seen:
     advanced_at: datetime | None = None
     """When this controller last saw a member reach another step or state."""
 
+    def has_seal(self, generation: int) -> bool:
+        """Return whether this controller has found the generation's seal to be the latest in the storage."""
+        return self.seal is not None and self.seal.generation == generation
+
     @property
     def is_shutting_down(self) -> bool:
         """Whether the service stops once its jobs have saved."""

@@ -35,7 +35,8 @@ def turn(
     now: datetime = SOON,
     past: tuple[PastFailure, ...] = (),
 ) -> Decision:
-    observations = seen if isinstance(seen, Seen) else Seen(seen or {})
+    seal = SealSeen(current.number, current.seal) if current is not None and current.seal is not None else None
+    observations = seen if isinstance(seen, Seen) else Seen(seen or {}, seal)
     last = current.number if current is not None else 0
     return decide(Snapshot(state, current, hosts, past, None, last), offer, observations, now, lambda: "ab" * 32)
 
@@ -138,6 +139,13 @@ def test_addresses_are_fixed_when_all_are_ready_and_the_border_is_sealed() -> No
     assert sealed.generation.seal == 7
     assert sealed.generation.addresses == ("127.0.0.1:1001", "127.0.0.1:1002")
     assert sealed.job.probe == {"result": "p"}
+
+
+@pytest.mark.parametrize("seal", [None, SealSeen(1, 1)], ids=["no seal", "an earlier seal"])
+def test_a_new_controller_fixes_no_addresses_before_it_has_checked_the_recorded_seal(seal) -> None:
+    state = job(Phase.LAUNCHING, generation=2)
+    decision = turn(state, generation(2, seal=7), two_hosts(), Seen(both("ready"), seal))
+    assert decision.generation.addresses == ()
 
 
 def test_a_rank_of_another_class_is_refused_with_the_part_that_differs() -> None:

@@ -24,7 +24,7 @@ def test_missing_hosts_are_launched_and_the_lineage_is_sealed() -> None:
 
 def test_earlier_hosts_are_listed_for_cleanup() -> None:
     found = effects(launching(), generation(2, (3, 4), seal=1), (host(3),), {})
-    assert found == [LaunchHost("j1", 3, "a", (1, 2))]
+    assert found == [SealLineage("j1", 2, 0), LaunchHost("j1", 3, "a", (1, 2))]
 
 
 def test_previously_ready_host_is_never_relaunched() -> None:
