@@ -52,6 +52,14 @@ PYNATIVE = {
     "parallelism": {},
     "train_dataset": {"dataloader": {"type": "HFDataLoader", "shuffle": True, "size": 12}},
 }
+SLOW_FIRST_RANK = """
+import sys, time
+attempt = sys.modules["muster.script"]._listener._attempt
+if attempt.rank == 0:
+    upload, record = attempt.upload_files, type(attempt).record_text
+    attempt.upload_files = lambda: (time.sleep(1), upload())
+    type(attempt).record_text = lambda *arguments: (time.sleep(0.5), record(*arguments))
+"""
 
 
 @pytest.fixture
@@ -66,15 +74,27 @@ def new_job(servers, tmp_path):
 
 
 class S3MindFormersJob(S3Job):
+    has_one_node = True
+
+    def __init__(self, servers, folder, server, ranks):
+        super().__init__(servers, folder, server, "", ranks)
+        self.fields["script"] = "run_mindformer.py", "--config", "job.yaml"
+        self.fields["checkpoint"] = Cadence(0, TIMEOUT_SECONDS)  # only a stop uploads the files
+
     def locate(self, rank):
-        """All ranks are on one node."""
-        return super().locate(0) | {"code": str(self.workdir)}
+        return super().locate(0 if self.has_one_node else rank) | {"code": str(self.workdir)}
 
 
 def write_code(folder, config):
     shutil.copytree(STAND_IN, folder, dirs_exist_ok=True)
     (folder / "job.yaml").write_text(json.dumps(config))
     (folder / "pretrained.safetensors").write_text(json.dumps(PRETRAINED))
+
+
+def slow_first_rank(job):
+    """Delay the events and uploads of rank 0. The first rank that has stopped ends the attempt."""
+    path = job.workdir / "run_mindformer.py"
+    path.write_text(SLOW_FIRST_RANK + path.read_text())
 
 
 def train(steps, moment=0, weight=PRETRAINED["weight"]):
@@ -101,6 +121,7 @@ def fail(job):
 
 def test_a_fine_tuning_job_pauses_without_loss_and_rescales_with_its_global_batch(new_job):
     job = new_job(GRAPH | {"checkpoint": {"load_path": "pretrained.safetensors", "no_load_optim": True}}, 2)
+    slow_first_rank(job)
     job.run("pause", "step-4")
     paused = continuation(job)
     assert paused.step == job.report.step == 4
@@ -116,9 +137,7 @@ def test_a_fine_tuning_job_pauses_without_loss_and_rescales_with_its_global_batc
 
 def test_a_job_grows_on_a_new_node_from_an_object_store_and_names_what_it_cannot_restore(servers, tmp_path):
     with run_moto() as server:
-        job = S3MindFormersJob(servers, tmp_path, server, "", 1)
-        job.fields["script"] = "run_mindformer.py", "--config", "job.yaml"
-        job.fields["checkpoint"] = Cadence(0, TIMEOUT_SECONDS)  # only a stop uploads the files
+        job = S3MindFormersJob(servers, tmp_path, server, 1)
         write_code(job.workdir, GRAPH | {"use_legacy_format": False, "hidden_dropout": 0.1})
         job.run("pause", "step-4").run("kill", "step-8")
         assert Reason.of("mindformers_inexact", setting="dropout") in job.notes
@@ -129,6 +148,17 @@ def test_a_job_grows_on_a_new_node_from_an_object_store_and_names_what_it_cannot
         outputs = {name: b"".join(chunks) for name, _, chunks in list_output_files(job.storage, job.name, "")}
     assert int(outputs["result.txt"]) == train(10)
     assert not [name for name in outputs if ".muster" in name]
+
+
+def test_a_pause_waits_until_every_node_has_uploaded_its_part(servers, tmp_path):
+    with run_moto() as server:
+        job = S3MindFormersJob(servers, tmp_path, server, 2)
+        job.has_one_node = False
+        write_code(job.workdir, GRAPH)
+        slow_first_rank(job)
+        assert job.run("pause", "step-4").run().report.entered == 4
+        outputs = {name: b"".join(chunks) for name, _, chunks in list_output_files(job.storage, job.name, "")}
+    assert int(outputs["result.txt"]) == train(10)
 
 
 def test_a_legacy_checkpoint_outlives_its_deletion_and_needs_its_ranks(new_job):

@@ -48,6 +48,13 @@ def await_completion(attempt: Attempt, weights: str, checkpoint: int) -> Result:
     return msgspec.json.decode(wait_for_key(storage, result_key(job), POLL_SECONDS) or b"", type=Result)
 
 
+def wait_for_uploads(attempt: Attempt) -> None:
+    """Store this rank's files, and wait until every rank has done so. An attempt calls this at most once."""
+    attempt.persist_files()
+    attempt.retry(lambda: attempt.storage.put(attempt.name_marker("uploaded", attempt.rank), b""))
+    wait_for_markers(attempt, "uploaded")
+
+
 def wait_for_markers(attempt: Attempt, kind: str) -> None:
     """Wait until every rank has written its marker of this kind."""
     for rank in range(len(attempt.plan.members)):

@@ -24,6 +24,7 @@ from workers.numerics.state import Array, sha256_of
 from workers.rank.checkpoints.saving import SaveRequest
 from workers.script.agreement import Agreement, Gather, RankRequest, agree_on_reason, are_equal, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
+from workers.script.completion import wait_for_uploads
 from workers.script.proof import Proof, Randomness
 from workers.script.resuming import Resumer
 from workers.script.saving import ScriptSaver, select_piece
@@ -208,6 +209,8 @@ class Training:
         request = RankRequest(stop=attempt.channel.newest_plan() > attempt.plan.generation)
         if self._agreement.exchange(self._reports, request, time.monotonic()).stop:
             save()
+            if len(attempt.plan.members) > 1:  # the first rank that stops ends the others' uploads and rank 0's events
+                wait_for_uploads(attempt)
             self._stop()
 
     def report_skipped_batches(self, batches: int) -> None:

@@ -12,7 +12,7 @@ from workers.common.storage.checkpoints.lineage import Seal, read_summaries
 from workers.common.storage.folder import FolderStorage
 from workers.data.files.mirror import Mirror
 from workers.script.attempt import Attempt
-from workers.script.completion import wait_for_markers
+from workers.script.completion import wait_for_uploads
 from workers.script.rank_environment import list_nodes
 from workers.script.snapshots import resume_folder
 from workers.snapshot.files import FileTracker
@@ -72,9 +72,7 @@ def release_checkpoints(attempt: Attempt) -> None:
     if attempt.keeper is None:
         return
     if attempt.keeper.remote_ranks:
-        attempt.persist_files()
-        attempt.storage.put(attempt.name_marker("uploaded", attempt.rank), b"")
-        wait_for_markers(attempt, "uploaded")
+        wait_for_uploads(attempt)
     attempt.keeper.finish()
 
 
