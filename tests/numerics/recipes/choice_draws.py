@@ -16,6 +16,7 @@ from tests.numerics.finetune import draws, preferences
 from workers.kernels.bindings import CHAIN
 from workers.numerics.joining import MAX_JOINED, PASS_TOKENS, choose_passes, divide_subtree
 from workers.recipes.finetune.objectives.sft import MIN_CLOSE_LENGTH, list_close_lengths
+from workers.text.dataset import SHRINK_MULTIPLE
 
 STEPS = 2
 """The gradient of LoRA's factor A is zero in the first step."""
@@ -191,6 +192,15 @@ def draw_ranks(rng: random.Random, device: str, config: dict, params: dict, spec
     return 2 if layout else min(3, groups), fields
 
 
+def predict_lengths(draw: Draw) -> list[int]:
+    """Return the padded length of each micro-batch in the first step of an unpacked fine-tune on the kernels."""
+    longest = max(draw.lengths)
+    padded = list_close_lengths(longest + -longest % SHRINK_MULTIPLE)
+    samples = draw.spec["shard_batch"]
+    batches = np.reshape(draw.lengths[: draw.spec["shards"] * samples], (-1, samples))
+    return [next(each for each in padded if each >= max(batch)) for batch in batches]
+
+
 def moves_chains(draw: Draw) -> bool:
     """Return whether the first step has a joint pass whose padding moves the end of a trained head norm's chain."""
     params = draw.params
@@ -201,9 +211,7 @@ def moves_chains(draw: Draw) -> bool:
     samples = draw.spec["shard_batch"]
     if not (trains_head_norms and is_unpacked and may_join and samples > 1):
         return False
-    padded = list_close_lengths(max(draw.lengths))
-    batches = np.reshape(draw.lengths[: draw.spec["shards"] * samples], (-1, samples))
-    lengths = [next(each for each in padded if each >= max(batch) - 1) for batch in batches]
+    lengths = predict_lengths(draw)
     for first, last in divide_subtree((0, len(lengths)), MAX_JOINED):
         for begin, end in choose_passes(first, [(samples, each) for each in lengths[first:last]], 1024):
             shortest = min(lengths[begin:end])

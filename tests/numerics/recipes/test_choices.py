@@ -6,6 +6,7 @@ Real ranks cover the layouts.
 
 import errno
 import json
+import random
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -16,7 +17,16 @@ from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.cann.worker import Worker, WorkerError
 from tests.numerics.recipes import choice_runs
-from tests.numerics.recipes.choice_draws import STEPS, find_seed, make_draw, moves_chains, read_sizes, write_job
+from tests.numerics.recipes.choice_draws import (
+    STEPS,
+    draw_record,
+    find_seed,
+    make_draw,
+    moves_chains,
+    predict_lengths,
+    read_sizes,
+    write_job,
+)
 from tests.numerics.recipes.recipe_micro_batch import RECIPE, start_runtime
 from tests.numerics.recipes.recipe_runs import save_state
 from tests.support.messages import has_code
@@ -30,6 +40,9 @@ from workers.compute.operators.kernels.products import Linear
 from workers.kernels.bindings import CHAIN, Kernels
 from workers.kernels.library import load_library
 from workers.numerics.joining import join_columns, running_jointly
+from workers.recipes.finetune.objectives.sft import list_close_lengths, trim_padding
+from workers.text.dataset import load_dataset
+from workers.text.documents import TextOptions
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(900)]
 PADDED = ROOT / "tests" / "programs" / "padded"
@@ -158,3 +171,18 @@ def test_running_out_of_memory_does_not_select_portable_code(npu):
 def test_the_draws_have_the_sizes_in_the_sources():
     assert {16, 32, 96, 264, CHAIN, 1024} <= set(read_sizes("cpu"))
     assert {64, 128, 256, 1024} <= set(read_sizes("npu"))
+
+
+def test_the_draws_predict_the_lengths_that_the_recipe_gives_their_micro_batches(tmp_path):
+    """Otherwise some seeds expect a joint pass that the job rightly omits."""
+    seed = 0
+    for _ in range(40):
+        seed = find_seed(seed + 1, moves_chains)
+        draw = make_draw(seed)
+        records = (draw_record(random.Random(each), "sft", 50, each) for each in draw.lengths)
+        (path := tmp_path / f"{seed}.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
+        data = load_dataset([path], None, TextOptions(draw.params["length"], pack=False, shrink=True))
+        batches = np.arange(draw.spec["shards"] * draw.spec["shard_batch"]).reshape(draw.spec["shards"], -1)
+        lengths = list_close_lengths(data.counts.length)
+        found = [trim_padding(lengths, [data.train[each] for each in batch])[0].shape[1] for batch in batches]
+        assert found == predict_lengths(draw), draw
