@@ -82,7 +82,7 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
         run.end()
 
     assert list_files(home) == list_files(plain / "home")
-    renamed = "out/top-13.txt", "out/archive/old.txt", "out/previous.txt", "out/phase-13/notes.txt"
+    renamed = "out/top-14.txt", "out/archive/old.txt", "out/previous.txt", "out/phase-14/notes.txt"
     for name in ("out/train.log", "out/steps.csv", "out/late.csv", *renamed):
         assert (home / name).read_text() == (plain / "home" / name).read_text()
     for name in ("runs.db", "out/new.db"):
@@ -92,7 +92,7 @@ def test_an_absolute_folder_ends_as_after_the_plain_run(tmp_path, plain, success
         np.testing.assert_allclose(found, expected, rtol=1e-5)
     notes = {kind_of(Reason(each.name, each.name_parts)): each.name for each in run.ranks[1].records}
     assert str(home / "all_jobs.txt") in notes["elastic_outside_repeated"]
-    assert str(home / "out/best-13/loss.txt") in notes["elastic_outside_not_rewound"]
+    assert str(home / "out/best-14/loss.txt") in notes["elastic_outside_not_rewound"]
     assert (home / "all_jobs.txt").read_text().split().count("14") == 2
     files = read_files(tmp_path)
     assert (files["uploaded.txt"], (code / "uploaded.txt").read_bytes()) == (b"changed", b"")

@@ -29,17 +29,17 @@ def prepare_records(path):
 
 def rename_outputs():
     (OUT / "top-2.txt").rename(OUT / "top-12.txt")
-    (OUT / "top-12.txt").replace(OUT / "top-13.txt")
+    (OUT / "top-12.txt").replace(OUT / "top-14.txt")
     shutil.move(OUT / "old.txt", OUT / "archive")
     (OUT / "last.txt").rename(OUT / "previous.txt")
-    (OUT / "last.txt").write_text("step 13")
+    (OUT / "last.txt").write_text("step 14")
     (OUT / "short-lived.txt").rename(OUT / "trash.txt").unlink()
     (OUT / "phase-2/notes.txt").read_text()
-    (OUT / "phase-2").rename(OUT / "phase-13")
+    (OUT / "phase-2").rename(OUT / "phase-14")
     for move in (os.rename, shutil.move):
         (OUT / "staging").mkdir()
         (OUT / "staging/state.txt").write_text("state")
-        move(OUT / "staging", OUT / f"{move.__name__}-13")
+        move(OUT / "staging", OUT / f"{move.__name__}-14")
 
 
 class Reporting(train.Callback):
@@ -65,14 +65,14 @@ class Reporting(train.Callback):
             (OUT / "phase-2").mkdir()
             for name in ("top-2.txt", "old.txt", "last.txt", "short-lived.txt", "phase-2/notes.txt"):
                 (OUT / name).write_text(name)
-        if step == 13:  # it is repeated
+        if step == 14:  # it never ends on the first leader, so it is repeated however slow the callbacks are
             rename_outputs()
             (OUT / "best-2.txt").unlink()
             (OUT / "link-2").unlink()
-            (OUT / "link-13").symlink_to("train.log")
-            (OUT / "exclusive-13").touch(exist_ok=False)
-            (OUT / "best-13").mkdir()
-            (OUT / "best-13/loss.txt").touch()
+            (OUT / "link-14").symlink_to("train.log")
+            (OUT / "exclusive-14").touch(exist_ok=False)
+            (OUT / "best-14").mkdir()
+            (OUT / "best-14/loss.txt").touch()
             header = "" if (OUT / "late.csv").exists() else "step\n"
             with os.fdopen(os.open(OUT / "late.csv", os.O_WRONLY | os.O_CREAT), "a") as file:
                 print(f"{header}{step}", file=file)
