@@ -330,6 +330,7 @@ def test_a_finished_node_releases_nothing_until_every_node_has_uploaded():
     rerun.save(60, "own.ckpt")
     attempt = Mock(keeper=rerun.keeper, rank=1, plan=SimpleNamespace(members=(0, 1)))
     attempt.name_marker = lambda _, rank: rank
+    attempt.retry = lambda write: write()
     kept_at_marker = {}
     attempt.storage.read = lambda rank: kept_at_marker.setdefault(rank, read_kept())
     attempt.storage.put.side_effect = lambda *_: attempt.persist_files.assert_called_once()
