@@ -33,7 +33,7 @@ def compare_files(scratch):
     return seen
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("mode", "survives"), [("graph", True), ("pynative", False), ("pynative", True)])
 def test_callbacks_and_files_are_those_of_plain_mindspore_after_their_rank_is_killed(tmp_path, mode, survives):
     train_plain(tmp_path / "plain", OBSERVING)  # in PyNative mode, MindSpore 2.10 stops updating a reloaded weight

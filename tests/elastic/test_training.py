@@ -268,6 +268,7 @@ def test_a_callback_that_changes_a_gradient_hook_is_refused(tmp_path, change):
         train_elastic(tmp_path, "--mode pynative", project=project)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("attribute", "hook"), [("256.0", CLIPPING), ("ms.Tensor(1 / 256)", NORMALIZING)], ids=["float", "small_tensor"]
 )
@@ -340,7 +341,7 @@ def test_a_backward_pass_that_is_linear_at_startup_gets_a_note_about_its_scale(t
     assert "6/8" in note
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["graph", "pynative"])
 @pytest.mark.parametrize(
     ("cell", "code"),

@@ -35,7 +35,13 @@ def plain(servers, tmp_path_factory):
     return functools.cache(lambda shape: LoopJob(servers, tmp_path_factory.mktemp(shape), shape).run_plain().files())
 
 
-@pytest.mark.parametrize("shape", ["tutorial", "gan", "graph_mode", "folds", "two_ranks"])
+@pytest.mark.parametrize(
+    "shape",
+    [
+        "tutorial",
+        *(pytest.param(each, marks=pytest.mark.sample(2)) for each in ("gan", "graph_mode", "folds", "two_ranks")),
+    ],
+)
 def test_a_loop_resumes_after_a_kill_and_a_pause(servers, plain, tmp_path, shape):
     job = LoopJob(servers, tmp_path, shape).run("kill", "step-11")
     assert "fast-forwards" in job.texts()

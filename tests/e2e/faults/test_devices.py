@@ -37,8 +37,6 @@ SHORT_DIGITS = {"steps": 40, "shards": 2, "evaluate_every": None, "checkpoint": 
 TOLERANCES = {"fp32": 1e-3, "fp16": 0.01, "bf16": 0.03}
 """Of each step's loss, relative to the CPU's in fp32."""
 LORA = {"lora": 3, "lora_targets": "all-linear"}
-MATRIX = pytest.mark.sample(1, group="programs on NPUs")
-"""The cases that repeat a mechanism with another program. Each starts several ranks."""
 FULL_BATCHES_ONLY = """
 from dataclasses import replace
 import digits
@@ -202,7 +200,6 @@ def assert_reports_failed_device(muster, device):
     assert "Critical" in invoke(muster.home, "nodes").stdout
 
 
-@MATRIX
 def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits, lean_digits):
     job = GatedJob(muster, tmp_path, lean_digits, SHORT_DIGITS, ranks=ONE)
     job.lose_device()
@@ -234,7 +231,6 @@ def test_a_script_resumes_after_a_kill_that_leaves_its_peer_in_an_all_reduce(mus
     assert len(digests) == 6
 
 
-@MATRIX
 def test_digits_keeps_its_hash_in_graph_mode_after_a_kill_and_rescales(muster, tmp_path, digits, lean_digits):
     job = GatedJob(muster, tmp_path, lean_digits, SHORT_DIGITS, layout={"optimizer": 2})
     job.kill_rank()
@@ -289,7 +285,6 @@ def describe_finetune(params, precision):
     return spec | {"steps": 10, "shards": 2}
 
 
-@MATRIX
 @pytest.mark.parametrize("size", [1, 3], ids=["packed", "joined"])
 def test_fused_kernels_keep_the_hash_across_layouts_a_kill_and_rescales(muster, tmp_path, size):
     model = tiny_model.write_model(tmp_path / "model")
@@ -323,7 +318,6 @@ def compare_layouts(muster, folder, spec, *, is_checked):
     assert_identical(job.finish(), baseline)
 
 
-@MATRIX
 @pytest.mark.parametrize(
     ("model", "params", "precision"),
     [
@@ -344,7 +338,6 @@ def test_each_model_family_agrees_with_the_cpu_and_has_one_hash(muster, tmp_path
     compare_layouts(muster, tmp_path, describe_finetune(params | inputs, precision), is_checked="moe" in model)
 
 
-@MATRIX
 def test_dpo_agrees_with_the_cpu_and_has_one_hash(muster, tmp_path):
     data = tmp_path / "pairs.jsonl"
     data.write_text("".join(f"{json.dumps(pair)}\n" for pair in preferences.list_pairs()))
@@ -352,7 +345,6 @@ def test_dpo_agrees_with_the_cpu_and_has_one_hash(muster, tmp_path):
     compare_layouts(muster, tmp_path, describe_finetune({"objective": "dpo"} | LORA | inputs, "bf16"), is_checked=True)
 
 
-@MATRIX
 def test_auto_layout_changes_within_the_same_processes(muster, tmp_path):
     baseline = compare_with_cpu(muster, RESHARDED, {"steps": 120})
     (tmp_path / "slow").touch()

@@ -283,6 +283,7 @@ def test_a_buffered_write_to_the_ranks_file_is_not_lost(mode, tmp_path):
     assert (tmp_path / "seen").read_text() == "begun," * (mode == "w") + written
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("codec", [gzip, bz2, lzma], ids=lambda codec: codec.__name__)
 @pytest.mark.parametrize(("mode", "text"), [("wb", b"rare"), ("wt", "rare")])
 def test_a_compressed_write_to_the_ranks_file_is_not_lost(codec, mode, text, tmp_path):

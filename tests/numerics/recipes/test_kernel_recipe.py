@@ -145,6 +145,7 @@ def test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_ha
     assert separate.reports[0].probe == joint.reports[0].probe
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", [name for name in HASHES if name not in JOINT])
 def test_other_objectives_and_layers_give_the_recorded_hash_without_vector_instructions(tmp_path, name):
     """The hashes were recorded with AVX-512, so this fails for a function of oneDNN or NumPy."""
@@ -314,7 +315,7 @@ def test_the_sampler_has_exactly_the_probabilities_of_training(tmp_path, model):
     assert list_values(run, "sampler_mismatch") == [0, 0]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, group="rollouts across layouts and faults")
 @pytest.mark.parametrize("name", [*LAYOUTS][1:])
 def test_rollouts_are_bitwise_identical_in_any_layout(tmp_path, name):
     fields = rollouts.describe_job(tmp_path, "qwen3", {"kernels": 1, "lora": 3, "parts": 2, "kl_beta": 0.1}, steps=3)

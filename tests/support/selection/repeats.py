@@ -211,6 +211,7 @@ MECHANISMS = {
             "numerics/training/test_training_metrics.py::test_metrics_match_numpy_in_any_layout",
             "numerics/programs/test_blocks.py::test_weights_do_not_depend_on_the_layout",
             "e2e/layouts/test_resharding.py::test_layouts_change_within_the_same_processes",
+            "numerics/recipes/test_kernel_recipe.py::test_joint_passes_and_separate_passes_on_another_target_give_the_recorded_hash",
         ],
         repeats=[
             "numerics/layouts/test_layouts.py::test_every_layout_gives_the_same_weights",
@@ -219,6 +220,10 @@ MECHANISMS = {
             "numerics/programs/test_generated_programs.py::test_pipeline_stages_agree_on_a_fixed_scale_of_the_mean",
             "numerics/programs/test_optimizers.py::test_eager_training_matches_one_rank",
             "numerics/programs/test_optimizers.py::test_training_with_frozen_layers_or_groups",
+            "numerics/programs/test_generated_programs.py::test_further_scalars_are_equal_in_every_layout",
+            "numerics/training/test_loss_levels.py::test_destroyed_weights_stop_the_job_alike_in_any_layout",
+            "numerics/recipes/test_pretrain.py::test_a_model_from_scratch_has_one_hash_in_every_layout",
+            "numerics/recipes/test_kernel_recipe.py::test_layout_changes_and_a_lost_rank_keep_the_hash",
         ],
         sample=LOCAL,
         packages=["workers/compute/", "workers/numerics/", "workers/collectives/"],
@@ -245,11 +250,13 @@ MECHANISMS = {
         always=[
             "numerics/programs/test_generated_programs.py::test_generated_programs_train_as_in_plain_mindspore",
             "numerics/programs/test_patterns.py::test_programs_train_as_in_plain_mindspore",
+            "numerics/programs/test_blocks.py::test_pynative_idioms_are_trained_correctly",
         ],
         repeats=[
             "numerics/programs/test_models.py::test_plain_mindspore_agrees_over_twenty_steps",
             "numerics/programs/test_patterns.py::test_rarely_drawn_layers_train_in_blocks_mode",
             "numerics/layouts/test_pipelines.py::test_programs_match_plain_mindspore",
+            "numerics/programs/test_blocks.py::test_gradients_and_buffers_match_plain_mindspore",
         ],
         sample=LOCAL,
         packages=["workers/compute/", "workers/data/"],
@@ -321,9 +328,121 @@ MECHANISMS = {
         repeats=[
             "resume/test_differential.py::test_interruption_after_the_last_step_of_a_call",
             "resume/test_differential.py::test_repeated_kills_end_with_the_final_weights_of_the_last_network",
+            "resume/test_own_loop_storage.py::test_a_loop_resumes_on_a_new_node_from_an_object_store",
         ],
         sample=LOCAL,
         packages=["workers/compute/script/", "workers/snapshot/"],
+    ),
+    "Compiled code continues with restored parameters and its first constants": Mechanism(
+        always=[
+            "resume/test_differential.py::test_jit_functions_and_aliases_follow_restored_parameters_through_two_kills",
+            "resume/test_differential.py::test_jit_functions_keep_the_constants_of_their_first_compilation",
+        ],
+        repeats=[
+            "resume/test_hccl.py::test_a_jit_step_that_has_run_updates_the_restored_parameters",
+            "resume/test_differential.py::test_graphs_keep_the_constants_of_their_first_compilation_through_two_kills",
+        ],
+        sample=LOCAL,
+        packages=["workers/compute/script/", "workers/compute/internals/"],
+    ),
+    "An elastic script's hooks and custom backward passes get its own gradients": Mechanism(
+        always=[
+            "elastic/test_training.py::test_a_clipping_hook_sees_the_loss_scale_in_any_attribute",
+            "elastic/test_training.py::test_a_backward_pass_that_clips_gets_the_scripts_own_gradients_at_any_batch_size",
+        ],
+        repeats=[
+            "elastic/test_training.py::test_hooks_run_once_and_a_threshold_that_no_worker_reaches_is_followed",
+            "elastic/test_training.py::test_a_backward_pass_that_clips_gets_the_factor_that_the_cell_applies_to_its_loss",
+            "elastic/test_training.py::test_a_backward_pass_that_depends_on_the_sign_gets_the_gradient_of_a_negated_loss",
+        ],
+        sample=LOCAL,
+        packages=["workers/compute/elastic/"],
+    ),
+    "A job on NPUs keeps its hash through faults and layouts": Mechanism(
+        always=[
+            "e2e/faults/test_devices.py::test_device_faults_are_named_and_keep_the_hash",
+            "e2e/faults/test_devices.py::test_the_first_command_trains_on_an_npu_in_bf16_and_passes_the_conformance_check",
+            "numerics/layouts/test_sequence_parallel.py::test_one_hash_on_one_two_and_four_ranks_with_both_transports_and_a_kill",
+            "numerics/devices/test_ascend_recipe.py::test_the_loss_and_the_gradients_match_the_cpu",
+        ],
+        repeats=[
+            "e2e/faults/test_devices.py::test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair",
+            "e2e/faults/test_devices.py::test_digits_keeps_its_hash_in_graph_mode_after_a_kill_and_rescales",
+            "e2e/faults/test_devices.py::test_fused_kernels_keep_the_hash_across_layouts_a_kill_and_rescales",
+            "e2e/faults/test_devices.py::test_each_model_family_agrees_with_the_cpu_and_has_one_hash",
+            "e2e/faults/test_devices.py::test_dpo_agrees_with_the_cpu_and_has_one_hash",
+            "e2e/faults/test_devices.py::test_auto_layout_changes_within_the_same_processes",
+        ],
+        sample=SERVICE,
+        packages=["workers/compute/device/", "workers/compute/operators/", "workers/compute/transport/"],
+    ),
+    "A job on a service is killed, rescaled, paused and exported": Mechanism(
+        always=["e2e/test_tutorial.py", "e2e/test_demo.py", "nodes/test_allocations.py"],
+        repeats=["e2e/programs/test_elastic_scripts.py::test_a_killed_and_rescaled_script_has_the_hash_of_one_rank"],
+        sample=SERVICE,
+        packages=["workers/compute/elastic/", "workers/rank/script_callbacks.py"],
+    ),
+    "A job outlives the deleted job that it started from": Mechanism(
+        always=[
+            "e2e/recipes/test_branches.py::test_a_disturbed_branch_has_the_hash_of_its_schedule_run_from_step_0",
+            "unit/api/rest/routes/test_deletion.py::test_descendants_outlive_their_source",
+            "unit/api/rest/routes/test_deletion.py::test_deletion_removes_all_rows_and_files_of_one_job",
+        ],
+        repeats=["e2e/operations/test_deletion.py::test_a_paused_job_outlives_its_deleted_source"],
+        sample=SERVICE,
+        packages=["service/housekeeping/", "workers/common/storage/"],
+    ),
+    "A burst of output is logged completely": Mechanism(
+        always=[
+            "unit/workers/host/test_output.py::test_a_burst_of_10_mb_is_logged_whole",
+            "control_plane/test_log_collection.py::test_a_host_is_terminated_only_after_its_log_is_stored",
+            "e2e/programs/test_scripts.py::test_run_command_shows_only_the_script_traceback",
+        ],
+        repeats=["e2e/programs/test_scripts.py::test_a_burst_of_10_mb_before_a_crash_reaches_the_log_whole"],
+        sample=SERVICE,
+        packages=["workers/host/", "service/store/telemetry/"],
+    ),
+    "The moving average of the weights equals that of a plain loop": Mechanism(
+        always=[
+            "numerics/training/test_averaging.py::test_the_export_and_the_evaluations_are_those_of_a_plain_loop",
+            "numerics/training/test_averaging.py::test_a_checkpoint_in_progress_and_a_lost_peer_see_only_the_trained_weights",
+        ],
+        repeats=["numerics/training/test_averaging.py::test_compiled_programs_match_the_plain_loop"],
+        sample=LOCAL,
+        packages=["workers/compute/optimizers/", "workers/rank/generation.py"],
+    ),
+    "A job draws the rows of a dataset's sampler wherever a rank starts": Mechanism(
+        always=[
+            "numerics/data/test_dataset_pipelines.py::test_a_split_image_folder_is_balanced_by_weights_in_every_epoch",
+            "numerics/data/test_dataset_pipelines.py::test_a_sampler_with_state_has_the_epochs_of_mindspore_wherever_a_rank_starts",
+            "numerics/data/test_dataset_pipelines.py::test_an_evaluation_drops_only_the_remainder_of_its_own_batches",
+            "numerics/data/test_mixtures.py::test_a_branch_of_a_disturbed_job_has_the_weights_of_a_plain_dataset",
+            "numerics/training/test_host_metrics.py::test_several_outputs_and_a_filled_last_batch",
+        ],
+        repeats=[
+            "numerics/data/test_dataset_pipelines.py::test_a_balanced_job_resumes_on_more_ranks_within_an_epoch_and_evaluates_every_image"
+        ],
+        sample=LOCAL,
+        packages=["workers/data/"],
+    ),
+    "An elastic script has one hash on any number of ranks": Mechanism(
+        always=[
+            "elastic/test_npus.py::test_a_script_with_sink_mode_and_dropout_survives_a_kill_and_repeats_no_step",
+            "elastic/test_generated.py::test_sampled_draws",
+            "conformance/test_scripts.py::test_callbacks_reach_nothing_from_the_reference_and_the_output_names_what_was_left_out",
+        ],
+        repeats=["elastic/test_training.py::test_shuffling_and_dropout_give_one_hash_on_any_number_of_ranks"],
+        sample=LOCAL,
+        packages=["workers/compute/elastic/", "workers/data/"],
+    ),
+    "A spare process tries the first checkpoint of an own loop": Mechanism(
+        always=[
+            "resume/test_own_loop_storage.py::test_the_spare_processes_of_two_ranks_form_their_own_group",
+            "resume/test_own_loop_storage.py::test_a_spare_process_announces_a_rerun_before_any_failure",
+        ],
+        repeats=["resume/test_own_loop_storage.py::test_a_spare_process_confirms_the_first_checkpoint"],
+        sample=LOCAL,
+        packages=["workers/script/", "workers/compute/script/fast_forward/"],
     ),
     "Checkpoints of the releases before the latest are read": Mechanism(
         always=[
