@@ -62,7 +62,7 @@ def train_student(folder, ranks, teacher, rows, **spec):
     return train(PROGRAM, ranks, folder, **job | {"keep_best": {"metric": "eval_loss"}, "eval_on_start": True})
 
 
-@pytest.mark.sample(1, group="rollouts across layouts and faults")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("teacher", "rows", "layout"),
     [

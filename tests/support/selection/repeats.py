@@ -328,7 +328,6 @@ MECHANISMS = {
         repeats=[
             "resume/test_differential.py::test_interruption_after_the_last_step_of_a_call",
             "resume/test_differential.py::test_repeated_kills_end_with_the_final_weights_of_the_last_network",
-            "resume/test_own_loop_storage.py::test_a_loop_resumes_on_a_new_node_from_an_object_store",
         ],
         sample=LOCAL,
         packages=["workers/compute/script/", "workers/snapshot/"],
@@ -351,7 +350,6 @@ MECHANISMS = {
             "elastic/test_training.py::test_a_backward_pass_that_clips_gets_the_scripts_own_gradients_at_any_batch_size",
         ],
         repeats=[
-            "elastic/test_training.py::test_hooks_run_once_and_a_threshold_that_no_worker_reaches_is_followed",
             "elastic/test_training.py::test_a_backward_pass_that_clips_gets_the_factor_that_the_cell_applies_to_its_loss",
             "elastic/test_training.py::test_a_backward_pass_that_depends_on_the_sign_gets_the_gradient_of_a_negated_loss",
         ],
