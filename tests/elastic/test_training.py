@@ -90,7 +90,6 @@ def test_float16_follows_plain_mindspore_also_through_overflows(tmp_path, option
     compare_with_plain(tmp_path, options, tolerance=2e-3)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["graph", "pynative"])
 def test_shuffling_and_dropout_give_one_hash_on_any_number_of_ranks(tmp_path, mode):
     options = f"--mode {mode} --cell Clipping --network dropout --shuffle"

@@ -14,7 +14,6 @@ from tests.support.ranks.runs import list_selected, train
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "architectures"
 MAX_RANKS = 4
-EAGER_SAMPLE = pytest.mark.sample(1, group="eager architectures")
 TRAINED_IDIOMS = "CustomGradient", "Jitted", "Padded", "DynamicShape", "Routed", "Teacher", "Toggled", "GradientHooks"
 REFUSED_IDIOMS = {
     "eager:Auxiliary:none:2": "blocks_side_channel",
@@ -49,9 +48,9 @@ def find_errors(found, cases):
 @pytest.mark.parametrize(
     "cases",
     [
-        *(pytest.param([f"eager:{number}", f"eager:{number + 5}"], marks=EAGER_SAMPLE) for number in range(5)),
-        pytest.param(["eager:2:all", "blocks:1"], marks=pytest.mark.sample(1)),
-        pytest.param(["blocks:3:all"], marks=pytest.mark.sample(1)),
+        *([f"eager:{number}", f"eager:{number + 5}"] for number in range(5)),
+        ["eager:2:all", "blocks:1"],
+        ["blocks:3:all"],
         longer([f"blocks:{number}" for number in range(30)]),
     ],
 )

@@ -242,7 +242,6 @@ def test_pipeline_stages_agree_on_a_fixed_scale_of_the_mean(execution, tmp_path)
     assert two.result.weights_sha256 == one.result.weights_sha256
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("execution", "layout", "options"),
     [

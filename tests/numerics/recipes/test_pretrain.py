@@ -101,9 +101,7 @@ def describe_scratch_job(tmp_path_factory):
     return lambda steps, **params: spec | {"params": common | params, "steps": steps}
 
 
-@pytest.mark.parametrize(
-    "layout", [pytest.param(each, marks=pytest.mark.sample(1)) for each in ("tensor", "stages", "weights")]
-)
+@pytest.mark.parametrize("layout", ["tensor", "stages", "weights"])
 def test_a_model_from_scratch_has_one_hash_in_every_layout(describe_scratch_job, tmp_path, layout):
     experts = {"model_type": "qwen3_moe", "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 7}
     config = CONFIG | experts | {"num_hidden_layers": 3, "mlp_only_layers": [1], "num_key_value_heads": 2}

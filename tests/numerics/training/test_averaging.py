@@ -181,7 +181,6 @@ def test_failures_in_evaluations_and_a_restart_in_another_layout_change_nothing(
     ],
     ids=["sliced graph", "copying graph", "blocks"],
 )
-@pytest.mark.sample(1)
 def test_compiled_programs_match_the_plain_loop(ranks, fields, tmp_path):
     assert_matches_plain_training(train(CODE, ranks, tmp_path, **fields), tmp_path)
 

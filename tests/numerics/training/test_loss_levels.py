@@ -37,7 +37,6 @@ def test_harder_data_becomes_the_new_level_although_a_rank_is_replaced_during_th
         assert 15 <= ranks.run.ranks[2].report.entered < 25
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("execution", "layout"),
     [("eager", {"weights": 2}), ("graph", {"stages": 2}), ("eager", {"tensor": 2})],
